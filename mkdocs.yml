@@ -56,6 +56,7 @@ nav:
       - Join with files: join.md
       - Change a coalition: change-coalition.md
       - Share data: share-data.md
+      - Seal data: sealing.md
   - People and agents:
       - Keys and credentials: access.md
       - Approvals: approvals.md
@@ -116,5 +117,6 @@ nav:
           - spec/bundle.md
           - spec/logs.md
           - spec/peer.md
+          - spec/sealing.md
           - spec/invitations.md
           - spec/rationale.md

@@ -353,6 +353,8 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
             (each for each in answer.left_out if each.asset.partition("/")[2] == version.asset), answer
         )
         raise _NotAdoptableError(listed(own.causes or own.needs))
+    if version.content.seal:
+        raise _NotAdoptableError("it is sealed, so nobody can see its content: run `comity key unseal` first")
     if version.lake is not None:
         return output, version.content
     if version.table is not None:

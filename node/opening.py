@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -29,6 +30,7 @@ from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.owner_files import write_file
 from comity.node.home.restores import follow_restores, read_restores, renewing
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
+from comity.node.intents.work import keys
 from comity.node.maintenance.audit_mode import SignedAuditMode
 from comity.node.maintenance.kept_proposals import resume_proposals
 from comity.node.maintenance.set_back import is_set_back, note_set_back
@@ -307,6 +309,7 @@ def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics
     core.keeper = ReachKeeper(house.home)
     core.has_left = house.home.left.exists
     core.observed = SignedAuditMode(house.home)
+    core.give_keys = partial(keys.for_peer, core, house.home)
     return core
 
 

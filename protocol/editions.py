@@ -152,6 +152,7 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield Excess(
                 "each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH
             )
+            yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
         case _:
             return
 

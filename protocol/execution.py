@@ -35,11 +35,12 @@ from comity.protocol.limits import (
     CROSSINGS_MAX,
     INPUTS_MAX,
     ITEMS_MAX,
+    KEYS_MAX,
     MEMBERS_MAX,
     OWNERS_MAX,
     RELIED_MAX,
     SCOPES_MAX,
-    SEALED_SHARE_BYTES_MAX,
+    SEAL_BYTES,
     SIGNED_NOTE_BYTES_MAX,
     TERMS_MAX,
 )
@@ -455,7 +456,8 @@ class Actuation(Form, frozen=True):
     The header's outcome is the state of the output: `staged`, `promoted`, `rolled_back` or `quarantined`. The
     governance state of the data is in the header, so it remains when the body is erased. `subjects` is the digest of an
     index of the people about whom the data hold decisions. Only the writer has the index, and no judgement reads it.
-    From tier 2 on, `signature` is that of the context's key over the content.
+    From tier 2 on, `signature` is that of the context's key over the content. `seal` names the key under which the
+    version was written, if it is sealed. `content` is that of the plaintext.
     """
 
     salt: Salt
@@ -475,6 +477,7 @@ class Actuation(Form, frozen=True):
     subjects: Digest | None = None
     pseudonym_keys: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=2)] = ()
     signature: Annotated[bytes, msgspec.Meta(max_length=SIGNED_NOTE_BYTES_MAX)] = b""
+    seal: Annotated[bytes, msgspec.Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)] | None = None
     critical: tuple[ShortText, ...] = ()
 
 
@@ -506,18 +509,17 @@ class Transition(Form, frozen=True):
 
 
 class ShareRelease(Form, frozen=True):
-    """A holder gives its share of the key of one version of an asset to the context that runs the work of a permit.
+    """The writer's node gives the keys of some versions of one sealed asset. Fsynced before the keys leave.
 
-    `version` is the actuation whose content the key opens, `context_key` the key that the evidence binds and that the
-    share is sealed to, `commitment` the SHA-256 of the share. Written before the share is sent.
+    Under a permit, `to` is the requester of its intent. For a `look` it is the person. For a `check` it is the node,
+    and `worker` names the token that has asked, if a worker has.
     """
 
     salt: Salt
-    intent: Digest
-    permit: Digest
-    version: Digest
-    context_key: Annotated[bytes, msgspec.Meta(min_length=1, max_length=4_096)]
-    index: Annotated[int, msgspec.Meta(ge=0, le=MEMBERS_MAX)]
-    commitment: Digest
-    sealed: Annotated[bytes, msgspec.Meta(min_length=1, max_length=SEALED_SHARE_BYTES_MAX)]
+    to: SpiffeId | None = None
+    versions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()
+    role: Literal["permit", "check", "look"] = "permit"
+    intent: Digest | None = None
+    permit: Digest | None = None
+    worker: ShortText = ""
     critical: tuple[ShortText, ...] = ()

@@ -20,6 +20,7 @@ from comity.protocol.limits import (
     ASK_RECORDS_MAX,
     FETCH_IDS_MAX,
     FRAME_BYTES_MAX,
+    KEYS_MAX,
     LACKED_IDS_MAX,
     NOTE_BYTES_MAX,
     NOTES_MAX,
@@ -35,6 +36,7 @@ _Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length
 _Ids: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=FETCH_IDS_MAX)]
 _Text: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=NOTE_BYTES_MAX)]
 _Notes: TypeAlias = Annotated[tuple[_Text, ...], msgspec.Meta(max_length=NOTES_MAX)]
+_Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=64)]
 Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 """Text for a log. It may quote unreadable input, so it may hold any characters."""
 Incarnation: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
@@ -184,6 +186,29 @@ class CosignedFrame(Form, frozen=True, tag="cosigned", tag_field="frame"):
     held: _Notes = ()
 
 
+class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
+    """Please wrap the keys of these versions of yours for `recipient`. This permit names them as inputs.
+
+    Attributes:
+        signature: of the node that has signed the permit, over the permit's id and `recipient`.
+        attested: of the attested context, over `recipient`, from tier 2 on.
+        records: the permit, and the records on which it rests.
+    """
+
+    permit: Digest
+    versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
+    recipient: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    signature: _Signature
+    attested: _Signature = b""
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+
+
+class KeysFrame(Form, frozen=True, tag="keys", tag_field="frame"):
+    """The keys, which only the holder of the recipient's private key can unwrap."""
+
+    wrapped: bytes
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -201,6 +226,7 @@ Request: TypeAlias = (
     | AskVotesFrame
     | AskChallengeFrame
     | CosignFrame
+    | AskKeysFrame
 )
 Answer: TypeAlias = (
     VoteFrame
@@ -210,6 +236,7 @@ Answer: TypeAlias = (
     | StatementFrame
     | VotesFrame
     | CosignedFrame
+    | KeysFrame
     | ProblemFrame
 )
 Frame: TypeAlias = Request | Answer

@@ -220,7 +220,8 @@ class Policy(Form, frozen=True):
     `weight_min` is the weight that an intent must reach. `observation_weight` is the weight that each other member adds
     if it found the intent or its inputs good. `observers` are members whose failed checks count against assets that
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
-    who may get copies of which data. Without it, nothing is said about copies.
+    who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
+    versions are encrypted. `critical` then names that field, so that a node which does not know it rejects the policy.
     """
 
     salt: Salt
@@ -233,6 +234,7 @@ class Policy(Form, frozen=True):
     observation_weight: PartsPerMillion = 0
     sentences: Annotated[dict[ShortText, ShortText], msgspec.Meta(max_length=256)] = {}  # noqa: RUF012  # msgspec copies it
     releases: Annotated[tuple[Release, ...], msgspec.Meta(max_length=256)] = ()
+    sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

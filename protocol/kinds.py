@@ -177,7 +177,7 @@ _TABLE: Final = (
     # A transition changes the owners of data for every member that uses the data, so every member holds it.
     _kind(45, "transition", execution.Transition, "favourable", "organization",
           "submitted signed_again revocable", log="governance"),
-    _kind(46, "share_release", execution.ShareRelease, "neutral", "node", depends_on="intent permit version"),
+    _kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
     # Accountability
     _kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
     _kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),

@@ -112,8 +112,10 @@ CHALLENGE_AGE_S_MAX: Final = 60
 
 CLAIMS_MAX: Final = 16
 """Claims of one appraisal: the trustworthiness vector of AR4SI has eight."""
-SEALED_SHARE_BYTES_MAX: Final = 4_096
-"""One share of a key, sealed: with a post-quantum encapsulation some 1,200 bytes."""
+SEAL_BYTES: Final = 40
+"""The seal of a version: 8 bytes name a secret of its writer, and 32 are a salt."""
+KEYS_MAX: Final = 1_024
+"""Versions whose keys one request asks for. The writer checks them in about a second, and does not vote meanwhile."""
 SIGNED_NOTE_BYTES_MAX: Final = 4_096
 """A signature of the largest suite foreseen, as on records."""
 

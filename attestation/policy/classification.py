@@ -262,8 +262,11 @@ def _purposes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
 
 
 def _releases(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
-    """Releases of a data class that no asset has, and releases behind others that fit the same data and members."""
+    """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
     classes = sorted({rule.data_class for each in (policy, *others) for rule in each.assets})
+    for wanted in (each for each in policy.sealed if not any(class_within(name, each) for name in classes)):
+        message = f"no asset has the data class {wanted}, so nothing is sealed by it"
+        yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))
     for index, release in enumerate(policy.releases):
         wanted = release.data_class
         if not any(class_within(name, wanted) or class_within(wanted, name) for name in classes):

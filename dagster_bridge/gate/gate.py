@@ -357,6 +357,7 @@ class Gate:
                 form,
                 answer,
                 code,
+                wait_max_s=own.wait_max_s,
                 origins=facts.origins,
                 unbound=own.unbound,
                 may_govern=partial(may_govern, own.home, ()),

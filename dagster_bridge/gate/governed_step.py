@@ -21,7 +21,14 @@ from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
 from comity.dagster_bridge.gate.lake_tables import lake_outputs
-from comity.dagster_bridge.gate.output_stores import BindsContent, Unbound, manager_of, place_of, writer_of
+from comity.dagster_bridge.gate.output_stores import (
+    BindsContent,
+    Unbound,
+    manager_of,
+    place_of,
+    require_sealed_between_ops,
+    writer_of,
+)
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
@@ -124,6 +131,7 @@ class GovernedStep(Course):
         # A step without outputs under a permit, such as a check, has governed inputs too.
         self._look_at_inputs(context)
         if self.has_permit:
+            require_sealed_between_ops(context, self.answer)
             if self.withholds:
                 self._check_types(context)
             self._begin_outputs(context)
@@ -354,7 +362,9 @@ class GovernedStep(Course):
                 asset_spelled(name_in(context, key))
                 for key in copied_from(context.job_def, context.assets_def)
             }
-            self.copied_from |= {each.asset for each in begins if each.asset.partition("/")[2] in names}
+            in_files = {each.asset for each in begins if each.asset.partition("/")[2] in names}
+            self.copied_from |= in_files
+            self.sealable |= in_files
         elif not begins:
             _, key = own[0]
             self.permitted(name_in(context, key), partitions_of(context, key)[0])

@@ -13,9 +13,10 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.project_managers import files_of, partitions_in
-from comity.node.client import PermittedOutput
+from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.course import Course
+from comity.steps.course.errors import WriteRefused
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import DATA, UNREAD, DataPlace, file_content, loaded_content
 from comity.steps.storage.port import Measured
@@ -89,6 +90,23 @@ def writer_of(context: StepExecutionContext, output_name: str) -> str:
     if manager is None or isinstance(manager, BindsContent):
         return "its function, which returns no value,"
     return f"its IO manager ({type(manager).__name__})"
+
+
+def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer) -> None:
+    """Check that an op of a step with sealed data stores no value for another op of its graph in clear.
+
+    Raises:
+        WriteRefused: an IO manager of the project would get such a value.
+    """
+    for output in context.step.step_outputs if answer.sealed or answer.sealed_inputs else ():
+        is_value = not (output.properties.asset_key or output.properties.asset_check_key)
+        manager = manager_of(context, output.name) if is_value else None
+        if manager is not None and not isinstance(manager, BindsContent | dg.InMemoryIOManager):
+            text = (
+                f"step {context.step.key} has sealed data, and {writer_of(context, output.name)} would store its value"
+                f" {output.name} in clear: give that output GovernedFilesIOManager or dg.mem_io_manager"
+            )
+            raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], answer)
 
 
 def kept_by(

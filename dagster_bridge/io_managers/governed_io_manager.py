@@ -34,13 +34,14 @@ from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.written import copies_metadata, records_of, say_left_out, written_metadata
+from comity.dagster_bridge.io_managers.sealed_values import SealedValue, opened_value, sealed_value
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
-from comity.steps.course.reading import verified
+from comity.steps.course.reading import KeyOf, opened, verified
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
@@ -65,6 +66,8 @@ COLUMNS: Final = "columns"
 """Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
 MISSING_ALLOWED: Final = "allow_missing_partitions"
 """Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
+KEY_OF: Final = "comity/key_of"
+"""Gives the keys of sealed files to a read outside of a run, such as that for an agent's extract."""
 
 _INTERMEDIATE: Final = ".intermediate"
 """Folder below the store's own folder, for values that pass between the ops of a graph. They are no assets, and
@@ -100,11 +103,11 @@ class Reader:
         governed = read_governed_assets(home or self.home)
         return governed is None or governed.name([asset.name])
 
-    def admitted(self, asset: InputAsset[C], partition: str) -> Found[C]:
-        """The version of one partition that the node admits. Raises as `verified`."""
+    def admitted(self, asset: InputAsset[C], partition: str, key_of: KeyOf | None = None) -> Found[C]:
+        """The version of one partition that the node admits. Raises as `verified` and `opened`."""
         if self.step is not None:
             return self.step.read(asset, partition)
-        return verified(self.client, asset, partition)
+        return opened(verified(self.client, asset, partition), key_of)
 
     def client(self) -> NodeClient:
         """Raises: ConfigError: no node is named."""
@@ -191,7 +194,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             GovernanceFailure: the permit does not allow it, or it cannot be brought within the permit.
         """
         if not context.has_asset_key:
-            self._intermediate().handle_output(context, obj)
+            graph = _step_of_op(context.step_context)
+            self._intermediate().handle_output(context, sealed_value(graph, obj) if graph else obj)
             return
         asset = context.asset_key.path
         name = "/".join(asset)
@@ -200,6 +204,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         judged = step if step is not None and step.has_permit else None
         pickled = PickledValues(context.step_context.instance)
         if not self.are_tables(obj, partitions):
+            if judged is not None and judged.seals(name):
+                text = f"policy seals {name}, and only tables are sealed: its function returns a {type(obj).__name__}"
+                raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], judged.answer)
             # The gate holds the value to its permit, and records it.
             pickled.write(context, obj)
             return
@@ -241,7 +248,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             GovernanceFailure: the step may not go on, or the input is not admitted. It is not parsed.
         """
         if not context.has_asset_key:
-            return self._intermediate().load_input(context)
+            value = self._intermediate().load_input(context)
+            return (
+                opened_value(_step_of_op(context.step_context), value)
+                if isinstance(value, SealedValue)
+                else value
+            )
         shown = context.asset_key.to_user_string()
         try:
             return self._load(context)
@@ -255,6 +267,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def kept(self, context: dg.InputContext) -> Measured:
         """The version of one partition that is in its place, whether or not a record vouches for it.
 
+        If it has a `seal`, its digest is only the word of the file.
+
         Raises:
             FileError: there is none, or it cannot be read.
         """
@@ -264,6 +278,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         asset = _input(store, context)
         (partition,) = partitions_in(context)
         found = asset.find(partition)
+        if found.sealed is not None:
+            return Measured(found.digest, found.size, found.media_type, seal=found.sealed[0].seal)
         table: Any = store.parsed(found, partners=asset.partners)
         return Measured(found.digest, found.size, found.media_type, len(table), column_names(table))
 
@@ -318,7 +334,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         for partition in partitions:
             try:
                 if reader.verifies(asset):
-                    found = reader.admitted(asset, partition)
+                    found = reader.admitted(asset, partition, (context.definition_metadata or {}).get(KEY_OF))
                     self._admitted(reader, asset, partition, found)
                 else:
                     found = asset.find(partition)
@@ -353,7 +369,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         governed = read_governed_assets(self._home())
         if governed is None or governed.name([name]):
             raise WriteRefused(
-                f"{name} may be governed and these definitions are not: pass them through govern(defs)",
+                f"{name} may be governed and these definitions are not: pass them through govern(defs)."
+                " Without that, a run gets no permit, and no key of a sealed asset",
                 [TermForm("definitions_not_governed")],
             )
         return None
@@ -366,6 +383,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         folder = self._folder() / _INTERMEDIATE
         make_private(folder)
         return values_in(folder)
+
+
+def _step_of_op(context: StepExecutionContext) -> GovernedStep | None:
+    """The governed step that an op is a part of."""
+    gate = gate_of(context.op_def)
+    return gate.step(context) if isinstance(gate, Gate) else None
 
 
 def _input(store: Store, context: dg.InputContext) -> InputAsset[Any]:

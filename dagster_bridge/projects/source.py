@@ -16,6 +16,7 @@ from comity.dagster_bridge.dagster_facts.lake_managers import lake_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.program import definitions_in
 from comity.node.client.engine_types import is_in_engine
@@ -71,7 +72,7 @@ class ProjectSource:
         if self._loader is None:
             instance = self._open.enter_context(project_instance())
             self._loader = self._open.enter_context(ValuesThrough(self._graph, instance, _verified))
-        metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True}
+        metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True, KEY_OF: wanted.key_of}
         if wanted.partition and key in self._first:
             manager, context = self._first[key]
             return _verified(manager, for_partition(context, wanted.partition, metadata))
@@ -120,4 +121,4 @@ def _declared(place: DataPlace, wanted: Wanted) -> object | None:
         content, value = loaded_content(found)
         return value if wanted.admits(content) else None
     file = read_own(Path(str(found).replace("{partition}", wanted.partition)))
-    return table_in(file) if file is not None and wanted.admits(file) else None
+    return table_in(wanted.opened(file)) if file is not None and wanted.admits(file) else None

@@ -9,6 +9,7 @@ import base64
 from itertools import chain
 from typing import Final
 
+from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.aftermath import versions_before
 from comity.attestation.machines.releasing import released
@@ -20,13 +21,15 @@ from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
 from comity.node.facts.looks import classes_to_look, results_of, why_ended
 from comity.node.facts.results import Made
+from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version
 from comity.node.home import subject_indexes
 from comity.node.home.home import Home
+from comity.node.intents.work.keys import give
 from comity.node.views.request_data import data_of
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Observation
+from comity.protocol.execution import Observation, ShareRelease
 from comity.protocol.governance import Credential
 from comity.protocol.spelling import column_as_written
 from comity.protocol.verified import is_a
@@ -51,9 +54,10 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
-    job = await service.call(lambda: _job(core, runners.home, _admitted(core, record, now)))
+    made = await service.call(_admitted, core, record, now)
     if not runners.has_data:
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
+    job = await service.call(_job, core, runners.home, made, record.header.authority)
     done = await runners.do(LOOKED, job)
     if done.code:
         hint = "`data` under [agents] in node.toml has to name the store's folder, which the node may read"
@@ -100,7 +104,7 @@ def _admitted(core: Core, record: SignedRecord, now: int) -> Made:
     return made
 
 
-def _job(core: Core, home: Home, made: Made) -> Look:
+def _job(core: Core, home: Home, made: Made, credential: bytes | None) -> Look:
     governance, body, state = governance_in(core), made.body, made.header.governance
     results, version = results_of(core, made), _stored(made)
     earlier = chain(
@@ -112,7 +116,7 @@ def _job(core: Core, home: Home, made: Made) -> Look:
             if released(core.holdings, old, r.to)
         ),
     )
-    before = next((_stored(each) for each in earlier if each.body.generation < body.generation), None)
+    before = next((each for each in earlier if each.body.generation < body.generation), None)
     classes: dict[str, list[str]] = {}
     for column, name in data_of(governance, body.asset, state, body.content.columns).columns if state else ():
         classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
@@ -128,7 +132,13 @@ def _job(core: Core, home: Home, made: Made) -> Look:
     grouped_by = grouped_by or [
         name for name in version.columns if "quasi_identifier" in classes.get(name, ())
     ]
-    return Look(body.asset, body.partition, version, before, classes, grouped_by, next(iter(persons), ""))
+    sealed = [each for each in (made, before) if each is not None and is_sealed(core, each)]
+    (person,) = core.holdings.get_all([credential], Credential)
+    keys = (
+        give(core, home, sealed, ShareRelease(NO_SALT, to=person.body.subject, role="look")) if sealed else {}
+    )
+    old, names = _stored(before) if before is not None else None, next(iter(persons), "")
+    return Look(body.asset, body.partition, version, old, classes, grouped_by, names, list(keys.items()))
 
 
 def _among(version: Stored, *names: object) -> list[str]:

@@ -8,7 +8,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -19,9 +19,10 @@ import trio
 
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings
+from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings, in_memory
 from comity.node.home.config import Config
 from comity.node.home.home import Home
+from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8
 """Agents that work at one time. Each takes some 200 MB, and a query the memory of the settings."""
@@ -39,6 +40,14 @@ BURST_S: Final = 5.0
 """The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
 
 
+def _delete(extracts: Path, name: str = "") -> None:
+    """Delete the extracts of one runner or of all, on disk and in memory."""
+    shutil.rmtree(extracts / name, ignore_errors=True)
+    with suppress(ConfigError, OSError):
+        shutil.rmtree(in_memory(extracts, make=False) / name, ignore_errors=True)
+        in_memory(extracts, make=False).rmdir()
+
+
 @dataclass(slots=True)
 class _Runner:
     program: Program
@@ -48,7 +57,8 @@ class _Runner:
 
     def close(self) -> None:
         self.program.close()
-        shutil.rmtree(self.settings.folder, ignore_errors=True)
+        folder = Path(self.settings.folder)
+        _delete(folder.parent, folder.name)
 
     def ask(self, job: Job) -> Done:
         """Have the program do a job, in a thread of trio. The program is told if the task is cancelled."""
@@ -92,7 +102,7 @@ class Runners:
 
     async def run(self) -> None:
         """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
-        shutil.rmtree(self._folder, ignore_errors=True)
+        _delete(self._folder)
         try:
             await trio.sleep_forever()
         finally:

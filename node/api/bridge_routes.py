@@ -40,11 +40,11 @@ from comity.node.intents.drafting.shares import is_under_observation, observed_s
 from comity.node.intents.work import (
     actuations,
     copies,
+    keys,
     old_versions,
     periods,
     reported_refusals,
     reports,
-    starts,
 )
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode import follow_audit_mode
@@ -112,7 +112,7 @@ async def read(at: At, form: ReadForm) -> Response:
 async def start(at: At, form: StartForm) -> Response:
     """Begin the work on one output."""
     await at.admit(form)
-    return await at.answer(lambda: starts.start(at.core, form, at.sent_since()))
+    return await at.answer(lambda: keys.start(at.core, at.surroundings.home, form, at.sent_since()))
 
 
 @routes.post("/actuations", answer_named("ActuationAnswer"))

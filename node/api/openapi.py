@@ -62,6 +62,7 @@ _TYPES: Final = tuple(
         "subject_forms",
         "code_forms",
         "look_forms",
+        "key_forms",
     )
 )
 """The modules with the types of requests and answers."""

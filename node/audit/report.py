@@ -81,6 +81,8 @@ def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             for entry in value["releases"] if each.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
+            if not value.get("sealed"):
+                value.pop("sealed", None)
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 

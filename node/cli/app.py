@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from comity import __version__
-from comity.node.cli.authority import agent, credential, key, key_sharing, mcp
+from comity.node.cli.authority import agent, credential, key, key_sealing, key_sharing, mcp
 from comity.node.cli.decisions import approve, cause, code, decision, intent, ticket, waiting, why
 from comity.node.cli.membership import coalition, coalition_changes, coalition_invite, coalition_proposals
 from comity.node.cli.operating import (
@@ -59,6 +59,7 @@ for module in (node_status, node_backup, node_doctor, node_prune):
 for module in (coalition_invite, coalition_changes, coalition_proposals):
     coalition.app.add_typer(module.app)
 key.app.add_typer(key_sharing.app)
+key.app.add_typer(key_sealing.app)
 for module in (
     init,
     node,

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
+from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
@@ -318,6 +319,10 @@ class StepAnswer:
     """Whether the step should give new evidence, because it waits and a rule reads freshness."""
     holds_sources: bool = False
     """Whether the permit relies on authors or reviews. The files of the sources then must not change."""
+    sealed: list[str] = field(default_factory=list[str])
+    """The whole ids of the permitted outputs that have to be written sealed."""
+    sealed_inputs: list[str] = field(default_factory=list[str])
+    """The whole ids of the inputs of a permitted step that are known to be sealed."""
 
     @property
     def waits_for(self) -> list[TermForm]:
@@ -350,6 +355,8 @@ class StartForm:
     """Further partitions of the asset that begin together with this one, at most `STARTED_TOGETHER_MAX`."""
     copies: bool = False
     """Whether the output goes into a store from which only Comity gives copies to partners."""
+    recipient: Recipient | None = None
+    """If the output goes into a store that can seal it: the key for which its key is wrapped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,6 +372,8 @@ class StartAnswer:
     put_back: str = ""
     also: list[StartAnswer] = field(default_factory=list["StartAnswer"])
     """The starts of the further partitions, in their order, up to the first that cannot begin."""
+    key: bytes = field(default=b"", repr=False)
+    """If policy seals the output: its heading and its key, wrapped for the recipient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,6 +465,8 @@ class ActuationForm:
     """The signature of the context's key over the content. From tier 2 on the node records nothing without it."""
     older_columns: list[str] = field(default_factory=list[str])
     """The columns in which the store was seen to keep values of earlier runs. They must not lose a class."""
+    seal: bytes = b""
+    """The seal in the heading that came with the start, if the version was written sealed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,6 +41,8 @@ class ReleaseForm:
     member: str
     copying: bool = False
     """The copy is made if it is allowed. The node then records the release first."""
+    sealed: bool = False
+    """The file that would be copied is sealed. Otherwise a version that policy seals is not copied."""
 
 
 @dataclass(frozen=True, slots=True)

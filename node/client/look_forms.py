@@ -8,6 +8,7 @@ from typing import Final, TypedDict
 import msgspec
 
 from comity.node.client.answers import RequestFact
+from comity.protocol.sealing import Heading
 
 LOOKED: Final = "looked"
 """The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
@@ -72,3 +73,5 @@ class Look(msgspec.Struct, frozen=True, tag=True):
     classes: dict[str, list[str]]
     grouped_by: list[str]
     person: str
+    keys: list[tuple[Heading, bytes]] = []
+    """The keys of both versions, if they are sealed."""

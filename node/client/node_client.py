@@ -56,6 +56,7 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
     WithdrawalForm,
 )
+from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
     HINTS,
@@ -136,6 +137,8 @@ ListName: TypeAlias = Literal[
 ]
 """The lists of the API that have pages."""
 
+KEYS_S: Final = 300.0
+"""The node asks each writer of a step in turn, and gives each twenty seconds."""
 ANSWER_BYTES_MAX: Final = 16 * 1_048_576
 """The size of one answer. The largest is a page of decisions with their workings."""
 TOKEN_BYTES_MAX: Final = 4_096
@@ -306,6 +309,14 @@ class NodeClient:
     def failed(self, form: FailureForm) -> FailureAnswer:
         """Say that work has failed without a result, for OpenLineage."""
         return self._post("/v1/failures", form, FailureAnswer)
+
+    def keys(self, form: KeysForm) -> KeysAnswer:
+        """The keys of sealed inputs. The node asks their writers."""
+        return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
+
+    def sealed_versions(self, versions: list[str]) -> list[str]:
+        """Those of some versions of this organization that a policy seals."""
+        return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions).versions
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
         """Whether policy lets a member get a copy of a version of this organization."""

@@ -26,7 +26,9 @@ from comity.node.client.forms import (
     TermForm,
 )
 from comity.node.client.look_forms import Look, LookPart
+from comity.node.client.memory_folder import memory_folder
 from comity.protocol.errors import ComityError
+from comity.protocol.identifiers import sha256
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
 """Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""
@@ -48,6 +50,11 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     def cancelled(self) -> Path:
         """A file that exists while the job under way is cancelled."""
         return Path(f"{self.folder}.cancelled")
+
+
+def in_memory(extracts: Path, *, make: bool = True) -> Path:
+    """The folder that takes the place of a home's `extracts` for sealed data. Raises as `memory_folder`."""
+    return memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
 class Opened(msgspec.Struct, frozen=True):

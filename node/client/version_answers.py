@@ -428,6 +428,26 @@ class ResultLook(TypedDict):
     """The generation of the version."""
 
 
+KeyRole: TypeAlias = Literal["permit", "write", "check", "look"]
+
+
+class KeyHolder(TypedDict):
+    """Somebody who got keys of a sealed asset, for one kind of work."""
+
+    who: str
+    """The SPIFFE id of the requester or the person. For a check, it is that of the node."""
+    role: KeyRole
+    """`permit` for a step that reads, `write` for the step that made the version, `check`, or a person's `look`."""
+    worker: str
+    """For a check: the worker whose token has asked; otherwise empty."""
+    versions: int
+    """The number of versions."""
+    first: int
+    """When the first key was given."""
+    last: int
+    """When the last key was given."""
+
+
 class AssetUses(TypedDict):
     """The uses of an asset, with their purposes."""
 
@@ -447,6 +467,8 @@ class AssetUses(TypedDict):
     """The looks of this organization's people at the rows of results, the last first."""
     looks_more: int
     """The number of further looks that are left out."""
+    keys: list[KeyHolder]
+    """Everybody who got a key, the last first. Only the writer's node knows all of them."""
     unknown: list[str]
     """Sentences about uses that this node cannot know."""
 

@@ -84,6 +84,8 @@ weight_min = 0
 observation_weight = 100000
 # Members whose failed checks count against assets that are not theirs.
 observers = []
+# Data classes whose tables are encrypted. A step gets their keys only under its permit.
+# sealed = ["health"]
 
 # The governed assets. The first rule whose pattern matches an asset applies to it.
 [[assets]]
@@ -245,6 +247,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         observation_weight: The weight that is added for each other member that found the intent or its inputs good.
         sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
         releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
+        sealed: The data classes whose versions are encrypted, with the classes within them.
     """
 
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
@@ -257,6 +260,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     observation_weight: PartsPerMillion = 0
     sentences: dict[str, ShortText] = {}
     releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
+    sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
 
 
 _WANTED: Final = {
@@ -275,6 +279,7 @@ _WANTED: Final = {
     "purposes": "a list of tables, each begun with [[purposes]]",
     "recipients": 'a list of members, such as clinic-north.example, or ["*"] for every member',
     "releases": "a list of at most 256 tables, each begun with [[releases]]",
+    "sealed": 'a list of data classes such as ["health"], above the first line in square brackets',
     "sentences": "a sentence of at most 255 characters for each rule, by its @id",
     "rows_by": "the name of a column, of at most 255 characters",
     "rules": "the path of a Cedar file, relative to this file",
@@ -449,6 +454,8 @@ def read_policy(path: Path) -> PolicySource:
             )
             for e in read.releases
         ),
+        sealed=tuple(sorted(set(read.sealed))),
+        critical=("sealed",) if read.sealed else (),
     )
     return PolicySource(read.name, policy, rules_path)
 

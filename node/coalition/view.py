@@ -192,6 +192,7 @@ def _policy(record: SignedRecord) -> Plain:
             | ({"each_version": True} if r.each_version else {})
             for r in policy.releases
         ],
+        "sealed": list(policy.sealed),
         "text": policy.rules,
     }
 
@@ -280,7 +281,7 @@ def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
         # The first rule whose pattern matches an asset holds for it.
         found.append(_change("order of assets", name, "changed", order[0], order[1]))
     found += _compared("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
-    for what in ("weight_min", "observation_weight", "observers", "releases"):
+    for what in ("weight_min", "observation_weight", "observers", "releases", "sealed"):
         if old[what] != new[what]:
             found.append(_change(what, name, "changed", old[what], new[what]))
     return found

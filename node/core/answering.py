@@ -28,6 +28,7 @@ from comity.protocol.frames import (
     Answer,
     AskChallengeFrame,
     AskFrame,
+    AskKeysFrame,
     AskStatementFrame,
     AskVotesFrame,
     CosignFrame,
@@ -114,6 +115,8 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return _votes_cast(core, request.votes)
         case AskChallengeFrame():
             return challenge_for(core, request)
+        case AskKeysFrame():
+            return core.give_keys(request) if admitted else Brought(request.records, None)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():

@@ -69,7 +69,9 @@ from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Actuation, Ask, Intent
 from comity.protocol.frames import (
+    AskKeysFrame,
     DeclineFrame,
+    KeysFrame,
     PageFrame,
     ProblemFrame,
     VoteFrame,
@@ -127,6 +129,10 @@ class Core(BaseCore):
         super().__init__(identity, store, clock, engines, epochs)
         self.observed: Callable[[], Observed] = Observed
         """Reads which assets are under observation. The setting can change at any time."""
+        self.give_keys: Callable[[AskKeysFrame], KeysFrame | ProblemFrame] = lambda _: ProblemFrame(
+            "no_answer"
+        )
+        """Answers a peer that asks for keys. Their secrets are in the node's home."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
         self.node_versions: dict[str, str] = {}

@@ -75,8 +75,13 @@ def read_toml(path: Path, bytes_max: int) -> TomlDocument:
     return parse_toml(read_file(path, bytes_max)[0], bytes_max, str(path))
 
 
-def write_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool = True) -> None:
+def write_file(
+    path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool = True, owner: Path | None = None
+) -> None:
     """Write a file whole. Readers see either the old bytes or the new ones, at any time and after any crash.
+
+    Args:
+        owner: a folder whose owner gets the file, if root writes it.
 
     Raises:
         ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
@@ -88,6 +93,8 @@ def write_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool
         try:
             with os.fdopen(descriptor, "wb") as file:
                 os.fchmod(descriptor, mode)
+                if owner is not None and os.geteuid() == 0:
+                    os.fchown(descriptor, owner.stat().st_uid, owner.stat().st_gid)
                 file.write(data)
                 file.flush()
                 os.fsync(descriptor)

@@ -135,9 +135,14 @@ def _without_reviews(policy: Policy) -> Policy:
 
 
 def _of_one(policy: Policy, member: str) -> Policy:
-    """A policy whose patterns for every member name the only one. So assets that a project only reads stay outside."""
+    """A policy whose patterns for every member name the only one. So assets that a project only reads stay outside.
+
+    It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.
+    """
     return msgspec.structs.replace(
         policy,
+        sealed=(),
+        critical=(),
         assets=tuple(
             msgspec.structs.replace(each, pattern=f"{member}/{each.pattern.removeprefix('*/')}")
             if each.pattern.startswith("*/")

@@ -3,9 +3,9 @@
 A backup is a tar archive. Its first file, `backup.json`, lists every other file with its size and digest. You can make
 a backup while the node runs.
 
-Anyone who has a backup can read what the node kept, and can connect in the node's place. Nobody can sign with it: a
-home that is made from a backup gets a new key for its records, which its organization certifies (`renewal`). So records
-that the node signed and then forgot are never contradicted under the same key.
+Anyone who has a backup can read what the node kept, open its sealed files, and connect in the node's place. Nobody can
+sign with it: a home that is made from a backup gets a new key for its records, which its organization certifies
+(`renewal`). So records that the node signed and then forgot are never contradicted under the same key.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from comity.node.home.config import Config, read_config, write_config
 from comity.node.home.data_keys import SHARED_NAMES
 from comity.node.home.home import ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion
-from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device
+from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device, sync_folder
 from comity.node.home.restores import RESTORES_FILE
+from comity.node.home.sealing_secrets import SEALING_NAMES, files_for_backup, keep_backed_up
 from comity.node.signing.hand import now
 from comity.node.store.snapshot import reading, require_sound, snapshot
 from comity.protocol.errors import ConfigError
@@ -56,7 +57,7 @@ _STORES: Final = re.compile(r"(agents|store(-[0-9a-f]{32})?)\.sqlite3")
 _LARGE: Final = re.compile(rf"{_STORES.pattern}|subjects/[0-9a-f]{{64}}\.index")
 _NAMES: Final = re.compile(
     r"(node|card)\.toml|(signed-successors|observed|restored)\.json|keys/data\.secret"
-    rf"|keys/{SHARED_NAMES}"
+    rf"|keys/{SHARED_NAMES}|keys/{SEALING_NAMES}"
     r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
     rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_LARGE.pattern}|{WEBHOOK}"
     rf"|{OPENLINEAGE}"
@@ -91,7 +92,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 Told = Callable[[str], None]
 
 
-def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = lambda _: None) -> Manifest:
+def write_backup(
+    home: Home, target: Path, *, force: bool = False, new_secret: bool = False, told: Told = lambda _: None
+) -> Manifest:
     """Write a backup of a home into one file that only the owner can read. The node may run.
 
     Until the backup is done, the folder of that file needs free space for twice the size of the store, and for
@@ -99,6 +102,7 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
 
     Args:
         force: overwrite an existing file.
+        new_secret: replace the secret that seals new versions.
         told: is called with a few words when each step begins.
 
     Raises:
@@ -111,12 +115,13 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
     if target.exists() and not force:
         raise ConfigError(f"{target}: this file exists already; --force overwrites it")
     require_no_device(target)
-    begun = now()
+    begun, sealing = now(), files_for_backup(home, renew=new_secret)
     with _folder_beside(target) as folder, _translated(target, "written"):
         # Copy the files first: a running node may change them meanwhile.
-        for name, path in _small_files(home, config):
+        small = {name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _small_files(home, config)}
+        for name, data in (small | sealing).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(read_file(path, FILE_BYTES_MAX)[0])
+            (folder / name).write_bytes(data)
         if home.agent_requests.exists():
             # Before the stores, which then hold every intent that a request names.
             with reading(home.agent_requests) as connection:
@@ -143,6 +148,10 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
         )
         _write_archive(folder / MANIFEST, manifest, paths)
         (folder / MANIFEST).replace(target)
+        sync_folder(target.parent)
+    # A job may back up a home that it can only read. The home then has no secret, and seals nothing.
+    if new_secret or os.access(home.keys, os.W_OK):
+        keep_backed_up(home, sealing)
     return manifest
 
 
@@ -237,6 +246,24 @@ def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Mani
         told("checking the store")
         require_sound(home.path / name)
     return manifest
+
+
+def sealing_secrets_in(source: Path) -> list[bytes]:
+    """The secrets for sealed versions in a backup. Nothing is unpacked.
+
+    Raises:
+        ConfigError: the file is not a backup.
+    """
+    with _translated(source, "read"), source.open("rb") as file:
+        try:
+            with tarfile.open(fileobj=file, mode="r:") as archive:
+                listed = _manifest(source, archive.next(), archive).files
+                names = [name for name in listed if re.fullmatch(r"keys/sealing-.*", name)]
+                return [
+                    held.read(CHUNK_BYTES) for held in map(archive.extractfile, names) if held is not None
+                ]
+        except (tarfile.TarError, KeyError, ValueError, OverflowError, MemoryError) as exc:
+            raise ConfigError(f"{source}: this is not a backup of a node, or it was cut off: {exc}") from exc
 
 
 def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:

@@ -12,6 +12,7 @@ import msgspec
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
+from comity.node.client.key_forms import ciphers
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.client.observed import read_observed
 from comity.node.clock import DAY_S
@@ -29,6 +30,7 @@ from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Hom
 from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.owner_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
+from comity.node.home.sealing_secrets import files_for_backup, sealing_secret
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.maintenance.doctor_findings import (
     Check,
@@ -333,7 +335,7 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def policies(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check that policies in force name only members as observers, and have no entries that never apply."""
+    """Check that policies in force name only members as observers, have no entries that never apply, and can seal."""
     if examined.file is None:
         yield not_tried("policies", "it needs a founded coalition")
         return
@@ -358,6 +360,13 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("policies", "; ".join(doubts), "comity policy publish POLICY --out FILE")
     else:
         yield ok("policies", f"{len(held)} in force; they name only members, and every entry can apply")
+    if any(policy.sealed for policy in held.values()):
+        try:
+            ciphers()
+            files_for_backup(examined.home, renew=False)
+            sealing_secret(examined.home)
+        except ConfigError as exc:
+            yield warning("policies", f"a policy seals data, and this node cannot: {exc}", about="sealed")
 
 
 def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:

@@ -191,6 +191,7 @@ def _form_of(made: Actuation, other: _Share, start: str) -> ActuationForm:
         subjects=(made.subjects or b"").hex(),
         pseudonym_keys=list(made.pseudonym_keys),
         signature=made.signature,
+        seal=made.seal or b"",
     )
 
 

@@ -79,6 +79,12 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             " new key: run `comity key renew`.",
         ),
         LogEvent(
+            "sealing_unready",
+            "warning",
+            "detail",
+            "A partner has asked for a key that this node cannot make. Do what `detail` says.",
+        ),
+        LogEvent(
             "records_lost",
             "warning",
             "log signed",

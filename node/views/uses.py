@@ -26,10 +26,12 @@ from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import Filed, in_pages
+from comity.node.views.keys import KeyHolders
 from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
 from comity.protocol.governance import Credential
 from comity.protocol.limits import INT_MAX
+from comity.protocol.sealing import keys_subject
 from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
@@ -166,6 +168,10 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
             found.add_reader(row)
         yield None
     yield from found.add_requests()
+    for page in in_portions(partial(core.store.filed, keys_subject(named.asset))):
+        for row in page:
+            found.keys.add_giving(row)
+        yield None
     rows = sorted(found.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
     copies = sorted(found.copies, key=lambda row: (row["at"], row["to"]), reverse=True)
     yield {
@@ -177,6 +183,7 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
         "copies_more": max(0, len(copies) - LISTED_MAX),
         "looks": sorted(found.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(found.looks) - LISTED_MAX),
+        "keys": found.keys.listed(),
         "unknown": [*_unrecorded(core, named.asset, period), *found.unknown(copies)],
     }
 
@@ -194,6 +201,7 @@ class _Found:
         """By credential: its subject, and whether that is a person, an agent or an automation."""
         self.copies: list[PartnerCopy] = []
         self.looks: list[ResultLook] = []
+        self.keys = KeyHolders(lambda at: at in period)
         self._versions: set[bytes] = set()
         self._unbound = 0
         """The number of versions whose records name no content."""
@@ -211,6 +219,8 @@ class _Found:
             return
         self._versions.add(row.id)
         self._unbound += made.content.bound_by == "nothing"
+        if self._named.has([row.id]):
+            self.keys.add_version(row, made, self._person(made.metering.authority)[0] if made.seal else "")
         for at, member, copy in _copies(self._core, row.id) if self._named.has([row.id]) else ():
             if at in self._period:
                 self.copies.append(
@@ -269,16 +279,18 @@ class _Found:
             if number % PORTION == 0:
                 yield
 
+    def _person(self, authority: bytes) -> tuple[str, str]:
+        if authority not in self._people:
+            held = self._core.holdings.get(authority, Credential)
+            self._people[authority] = (
+                (held.body.subject, held.body.subject_kind) if held is not None else ("", "")
+            )
+        return self._people[authority]
+
     def _count(
         self, row: Filed, intent: bytes, authority: bytes, purpose: str, asset: str, without_result: int = 0
     ) -> None:
-        if authority not in self._people:
-            held = self._core.holdings.get(authority)
-            body = held.body if held is not None else None
-            self._people[authority] = (
-                (body.subject, body.subject_kind) if isinstance(body, Credential) else ("", "")
-            )
-        who, kind = self._people[authority]
+        who, kind = self._person(authority)
         # A person may have had several credentials.
         use = self.rows.get(key := (row.member, who, purpose, asset))
         if use is None:
@@ -313,6 +325,11 @@ class _Found:
                 f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that"
                 " wrote nothing are not listed."
             )
+        if (
+            self.keys.listed()
+            and self._core.holdings.epoch.writer_of(self._named.asset) != self._core.identity.member
+        ):
+            yield "Only the writer's node knows everybody who got a key."
         partners = sorted({_partner(row["to"]) for row in copies})
         if partners:
             yield f"Partners can also use their copies outside of governed steps: {first_of(partners)}."

@@ -14,6 +14,7 @@ from comity.node.client.engine_types import is_in_engine
 from comity.node.client.runner_forms import Done, Opened, Permitted
 from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
+from comity.protocol.sealing import Heading
 from comity.protocol.spelling import assets_as_written
 from comity.protocol.value_obligations import LISTS, PSEUDONYM, REPLACEMENTS, VALUE_OBLIGATIONS
 from comity.steps.agent_queries import extract_values
@@ -43,11 +44,16 @@ class UnreadError(ComityError):
         self.private = private
 
 
+class OnDiskError(BaseException):
+    """Sealed data would reach a folder on disk. It is no `Exception`, so that no IO manager takes it for its own."""
+
+
 @dataclass(slots=True)
 class Extract:
     """The files of an extract by asset, and the reads that the node has admitted for it."""
 
     folder: Path
+    in_memory: bool = False
     files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     reads: list[ReadForm] = field(default_factory=list[ReadForm])
     served: dict[str, Served] = field(default_factory=dict[str, Served])
@@ -124,9 +130,14 @@ def _read(
         problems.extend([] if answer.admitted or only_asks else [listed(answer.causes)])
         return replace(answer, admitted=answer.admitted and answer.bound)
 
+    def key_of(heading: Heading) -> bytes | None:
+        if not extract.in_memory:
+            raise OnDiskError
+        return course.key_of(heading)
+
     for source in sources:
         try:
-            value = source.read(Wanted(table, partition, kept_in(course.answer), check))
+            value = source.read(Wanted(table, partition, kept_in(course.answer), check, key_of))
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
@@ -196,9 +207,11 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
         if not answer.admitted:
             raise UnreadError(assets_as_written(read.asset), listed(answer.causes))
     (output,) = permit.answer.outputs
-    course, store = Course(client, permit.form, permit.answer), Files(results)
+    # The extract has the data already, so this step needs no key of an input.
+    course, store = Course(client, permit.form, replace(permit.answer, sealed_inputs=[])), Files(results)
     slot = Slot(tuple(assets_as_written(output.asset).split("/")[1:]))
     course.settle(store, [slot])
+    course.sealable.add(output.asset)
     course.start([output], has_read=True)
     return Making(course, store, slot, result)
 

@@ -6,6 +6,7 @@ keys are random for each look, so the author of a table cannot compute rows that
 
 from __future__ import annotations
 
+import io
 import secrets
 import time
 from collections.abc import Iterator, Sequence
@@ -41,18 +42,21 @@ class _BoundError(Exception):
 class _Table:
     """A verified file of Parquet or CSV. Each cell of CSV is its text."""
 
-    def __init__(self, file: OpenFile, stored: Stored) -> None:
+    def __init__(self, file: OpenFile | bytes, stored: Stored) -> None:
         self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
         self.schema: Any
         if self._is_csv:
-            names = csv_cells.column_names(file.view().read(PART_BYTES))
+            names = csv_cells.column_names(self._view().read(PART_BYTES))
             self.schema = pa.schema((name, pa.string()) for name in names)
         else:
             self.schema = ParquetTable(file).schema
 
+    def _view(self) -> Any:
+        return io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.view()
+
     def batches(self, names: Sequence[str]) -> Iterator[Any]:
         if self._is_csv:
-            return csv_cells.in_batches(self._file.view(), self.schema)
+            return csv_cells.in_batches(self._view(), self.schema)
         return ParquetTable(self._file).rows_of(names)
 
     def cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
@@ -72,7 +76,8 @@ def looked(job: Look, settings: RunnerSettings) -> Done:
         if file is None:
             return Done("data_unreadable", "the node finds no readable file with the digest of this version")
         if not _is_table(job.version):
-            note = f"The file is not a table, so it cannot be shown. Its {file.size:,} bytes have the recorded digest."
+            size = job.version.size
+            note = f"The file is not a table, so it cannot be shown. Its {size:,} bytes have the recorded digest."
             return Done(parts=[LookPart("file", "The file", [note])])
         return Done(parts=_Look(job, settings, _Table(file, job.version)).parts())
     except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log

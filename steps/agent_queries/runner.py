@@ -41,12 +41,13 @@ from comity.node.client.runner_forms import (
     ProgramEndedError,
     Run,
     RunnerSettings,
+    in_memory,
 )
 from comity.node.client.subject_client import permit_values
 from comity.protocol.errors import ComityError
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.described import types_of
-from comity.steps.agent_queries.extracts import Extract, UnreadError
+from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
 from comity.steps.agent_queries.looks import looked
 from comity.steps.agent_queries.projects import Project
 from comity.steps.agent_queries.sources import Source, Wanted, sources_at
@@ -107,17 +108,41 @@ class _Place:
 class Runner:
     """The extracts of one agent, and its sandbox."""
 
-    def __init__(self, settings: RunnerSettings, folder: Path) -> None:
-        self._settings, self._folder = settings, folder
+    def __init__(self, settings: RunnerSettings) -> None:
+        self._settings = settings
         self._is_cancelled = settings.cancelled.exists
         self._client = _Client(NodeClient.of_home(settings.home), self._is_cancelled)
         self._projects = [Project(Path(each)) for each in settings.data if each.endswith(".py")]
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
-        limits = (str(settings.memory_mb), str(settings.seconds))
+        self._work_in(Path(settings.folder))
+
+    def _work_in(self, folder: Path) -> None:
+        """Begin with an empty folder, and a sandbox that is confined to it."""
+        shutil.rmtree(folder, ignore_errors=True)
+        for each in (folder.parent, folder, folder / "tables", folder / "work"):
+            each.mkdir(0o700, exist_ok=True)
+        self._folder, self._extracts = folder, {}
+        limits = (str(self._settings.memory_mb), str(self._settings.seconds))
         command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
         self.sandbox = Program(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
+
+    def close(self) -> None:
+        """End the sandbox, and delete the extracts."""
+        self.sandbox.close()
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    @property
+    def _in_memory(self) -> bool:
+        return self._folder != Path(self._settings.folder)
+
+    def _move_to_memory(self) -> None:
+        """From the first sealed table on, extracts, results and what the sandbox spills are in memory."""
+        if not self._in_memory:
+            folder = in_memory(self._folder.parent) / self._folder.name
+            self.close()
+            self._work_in(folder)
 
     def do(self, job: Job) -> Done:
         """Do a job. An error is an answer."""
@@ -189,7 +214,14 @@ class Runner:
             shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink()
 
     def _run(self, job: Run) -> Done:
-        extract = self._extract(job)
+        if job.extract.answer.sealed_inputs or (job.make is not None and job.make.answer.sealed):
+            self._move_to_memory()
+        try:
+            extract = self._extract(job)
+        except OnDiskError:
+            # No record tells of a version that was sealed in place, by the rules of another coalition.
+            self._move_to_memory()
+            extract = self._extract(job)
         warning = extracts.compared(extract, [asset for _, asset in job.names])
         done = self._over(extract, job)
         return done if done.code else msgspec.structs.replace(done, message=warning)
@@ -233,7 +265,7 @@ class Runner:
             shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
 
     def _filled(self, job: Run) -> Extract:
-        extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")))
+        extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")), self._in_memory)
         try:
             if job.tables:
                 with self._sources() as sources:
@@ -262,18 +294,13 @@ def main(settings: RunnerSettings) -> None:
     jobs, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    folder = Path(settings.folder)
-    shutil.rmtree(folder, ignore_errors=True)
-    for each in (folder.parent, folder, folder / "tables", folder / "work"):
-        each.mkdir(0o700, exist_ok=True)
-    runner = Runner(settings, folder)
+    runner = Runner(settings)
     try:
         while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
             answers.write(msgspec.json.encode(runner.do(msgspec.json.decode(line, type=Job))) + b"\n")
             answers.flush()
     finally:
-        runner.sandbox.close()
-        shutil.rmtree(folder, ignore_errors=True)
+        runner.close()
 
 
 if __name__ == "__main__":

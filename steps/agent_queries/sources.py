@@ -18,6 +18,7 @@ from comity.node.client.look_forms import Look, Stored
 from comity.node.client.runner_forms import Opened, RunnerSettings
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
+from comity.steps.course.reading import KeyOf
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.connections import Target
@@ -29,16 +30,17 @@ from comity.steps.storage.disk.asset_folder import (
     AssetFolder,
     actuation_beside,
     kept_versions,
-    read_file,
     read_own,
+    read_whole,
     results_folder,
 )
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile
+from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_in
 from comity.steps.storage.duckdb.connection import opened
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
-from comity.steps.storage.port import UNBOUND, FileError, Measured, Slot
+from comity.steps.storage.port import NO_KEY, UNBOUND, FileError, Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
@@ -72,13 +74,22 @@ class Wanted:
     partition: str
     way: str
     check: Check
+    key_of: KeyOf | None = None
 
     @property
     def path(self) -> tuple[str, ...]:
         return tuple(assets_as_written(self.table.path).split("/"))
 
-    def admits(self, content: Measured | TableDigest | ReadFile | LargeFile) -> bool:
+    def admits(self, content: Measured | TableDigest | VersionFile) -> bool:
         return self.check(content.digest, content.size).admitted
+
+    def opened(self, file: VersionFile) -> ReadFile | LargeFile:
+        """The plaintext of an admitted file. Raises: FileError: it is sealed, and changed or without a key."""
+        if not isinstance(file, SealedFile):
+            return file
+        if self.key_of is None or (key := self.key_of(file.heading)) is None:
+            raise FileError(f"{file.path} {NO_KEY}")
+        return file.opened(key)
 
     def recorded_as(self) -> str:
         """The media type of the version, which says how to hash it; empty if it has no digest."""
@@ -98,17 +109,24 @@ def sources_at(paths: Sequence[str]) -> list[Source]:
     return [_Database(path) if path.is_file() else _Folder(path) for path in map(Path, paths)]
 
 
-def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | None:
-    """The open file of an own version, which is in place or kept. It has the recorded digest."""
+def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | bytes | None:
+    """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
     path = assets_as_written(job.asset).split("/")[1:]
     for folder in (
         _Folder(Path(each)) for each in (*settings.data, settings.results) if Path(each).is_absolute()
     ):
         for place in folder.places(job.asset, path, job.partition):
             for each in (results_folder(place) / version.digest, place, *kept_versions(place)):
-                with contextlib.suppress(OSError):
-                    if (file := OpenFile(each)).size == version.size and file.digest() == version.digest:
+                with contextlib.suppress(OSError, FileError):
+                    sealed = sealed_in(each, file := OpenFile(each))
+                    if sealed is None and file.size == version.size and file.digest() == version.digest:
                         return file
+                    if (
+                        sealed is not None
+                        and sealed.digest == version.digest
+                        and sealed.heading in dict(job.keys)
+                    ):
+                        return sealed.opened(dict(job.keys)[sealed.heading]).data
     return None
 
 
@@ -121,10 +139,11 @@ class _Folder:
 
     def read(self, wanted: Wanted) -> object | None:
         for path in self.places(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
-            file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_file(path)
+            file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_whole(path)
             if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
                 return table_in(
-                    file, None if wanted.table.is_own else ReadBounds(PARTNER_BYTES_MAX, answer.rows)
+                    wanted.opened(file),
+                    None if wanted.table.is_own else ReadBounds(PARTNER_BYTES_MAX, answer.rows),
                 )
         return None
 

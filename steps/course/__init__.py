@@ -1,7 +1,8 @@
 """The one course of a governed step, for Dagster's gate, `comity.step`, `comity exec`, adoption and agents' extracts.
 
 1. Ask: `asking.decided` submits the intent, and waits for the decision.
-2. Verify: `Course.read` hashes an input, and has the node check it before anything is parsed.
+2. Verify: `Course.read` hashes an input, and has the node check it before anything is parsed. A sealed input is
+   then opened, with a key from its writer (`keys`).
 3. Start: `Course.start` has the node record that the work begins. Only then may the caller's code run.
 4. Restrict: `Course.prepare` takes out of a table what its permit withholds.
 5. Stage: `Course.stage` writes the table where no reader looks, and `Course.read_back` checks what lies there.

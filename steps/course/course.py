@@ -20,12 +20,14 @@ from comity.node.client import (
     TermForm,
 )
 from comity.node.client.forms import FailureForm
+from comity.protocol.sealing import Heading
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
-from comity.steps.course.reading import verified
-from comity.steps.course.starts import BegunOutput, begin_work
+from comity.steps.course.keys import Keyring
+from comity.steps.course.reading import opened, verified
+from comity.steps.course.starts import BegunOutput, begin_work, renewed
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
@@ -67,6 +69,13 @@ class Course:
     partner_reads: set[str] = field(default_factory=set[str])
     copied_from: set[str] = field(default_factory=set[str])
     """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
+    sealable: set[str] = field(default_factory=set[str])
+    """The outputs, by their whole ids, that go into a store which can seal them."""
+    wait_max_s: float = 0.0
+    """How long the step waits for the writer of a sealed input."""
+    _keyring: Keyring | None = None
+    _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The inputs whose keys were asked for, each with the intent."""
     _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
     _begun_at: float | None = None
     """When the work began, by the monotonic clock."""
@@ -148,8 +157,12 @@ class Course:
         return any(name.partition("/")[2] == asset for name in governed if name not in stated)
 
     def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
-        """The version of one partition on which the decision rests. Raises as `reading.verified`."""
+        """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`."""
         found = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
+        if found.sealed is not None and self._only_checks:
+            self.keyring.fetch([asset.name], to_check=found.actuation)
+            found = opened(found, self.keyring.keys.get)
+        found = opened(found, self.key_of if self.has_permit else None)
         self.reads[asset.name, partition] = found.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
@@ -173,6 +186,46 @@ class Course:
     def _only_checks(self) -> bool:
         return bool(self.form.checks) and not self.form.outputs and not self.has_permit
 
+    # Keys
+
+    @property
+    def keyring(self) -> Keyring:
+        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self._renew)
+        return self._keyring
+
+    def _renew(self) -> StepAnswer:
+        self.answer = renewed(self.client, self.form, self.answer)
+        return self.answer
+
+    @property
+    def has_sealed(self) -> bool:
+        """Whether the step writes sealed data, or has got keys."""
+        return bool(self.answer.sealed or self.keyring.keys)
+
+    def seals(self, asset: str) -> bool:
+        """Whether an own output has to be written sealed."""
+        return any(each.partition("/")[2] == asset_spelled(asset) for each in self.answer.sealed)
+
+    def key_of(self, heading: Heading) -> bytes | None:
+        """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
+        if heading not in self.keyring.keys:
+            self._fetch_keys(heading.asset)
+        return self.keyring.keys.get(heading)
+
+    def own_key(self) -> tuple[Heading, bytes]:
+        """The heading and the key for values that pass between the processes of this step."""
+        return next(iter(self.keyring.fetch(under=self.answer, own=True).items()))
+
+    def _fetch_keys(self, *also: str) -> None:
+        """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
+        stated = {asset_spelled(each.asset) for each in self.form.inputs if self.answer.sealed_inputs}
+        sealed = (
+            name for name in self.answer.sealed_inputs if name in stated or name.partition("/")[2] in stated
+        )
+        if wanted := {(self.answer.intent, name) for name in (*sealed, *also)} - self._keys_asked:
+            self.keyring.fetch(sorted(name for _, name in wanted), under=self.answer)
+            self._keys_asked |= wanted
+
     # The start
 
     @property
@@ -188,6 +241,7 @@ class Course:
 
         Raises:
             StepRefused: the code has changed since the step asked, or the permit no longer allows the work.
+            StepDeferred: the writer of a sealed input does not answer.
             NodeUnavailable: the node gives no answer.
         """
         if self.code is not None:
@@ -196,6 +250,8 @@ class Course:
             except UnwritableError as exc:
                 text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
                 raise StepRefused(text, [exc.cause], self.answer) from exc
+        # A long step outlasts its permit.
+        self._fetch_keys()
         self.answer, self._begun = begin_work(
             self.client,
             self.form,
@@ -204,6 +260,7 @@ class Course:
             reads=has_read,
             goes_on=goes_on,
             copied_from=self.copied_from,
+            sealing=(self.sealable, self.keyring),
         )
         self._begun_at = time.monotonic()
         self._loaded = LoadedFiles() if self.code is not None else None
@@ -249,6 +306,7 @@ class Course:
             permitted = self.permitted(slot.name, slot.partition)
             require_known(permitted.obligations)
             self.copied_from.update([permitted.asset] * store.makes_copies)
+            self.sealable.update([permitted.asset] * store.seals)
             if folder == IN_PLACE:
                 store.copies(permitted.asset.partition("/")[0], slot)
 
@@ -381,7 +439,8 @@ class Course:
             member = version.permitted.asset.partition("/")[0]
             copies = store.copies(member, version.slot) if folder == IN_PLACE else None
             if copies is not None:
-                data = version.prepared.data if version.prepared.parts is None else None
+                is_whole = version.prepared.parts is None and not version.output.sealed
+                data = version.prepared.data if is_whole else None
                 version.copied = copies.make(self.client, version.actuation, data, version.sidecar)
 
         versions.commit(store.storage(folder), new, self._worked_ms(), promoted)

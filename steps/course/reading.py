@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
-from typing import TypeVar
+from dataclasses import replace
+from typing import TypeAlias, TypeVar
 
-from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer
+from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.sealing import Heading
 from comity.steps.course.errors import ReadRefused, unanswered, unavailable
 from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
-from comity.steps.storage.port import Found, words_of
+from comity.steps.storage.port import NO_KEY, Found, words_of
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 
 C = TypeVar("C")
+KeyOf: TypeAlias = Callable[[Heading], bytes | None]
+"""Gives the key of a sealed file; None if the reader gets none."""
 
 
 def verified(
@@ -24,7 +28,7 @@ def verified(
     *,
     to_check: bool = False,
 ) -> Found[C]:
-    """The version of one partition that the node admits.
+    """The version of one partition that the node admits. A sealed one still has to be `opened`.
 
     Args:
         client: gives the client, when there is a version to ask about.
@@ -63,3 +67,24 @@ def verified(
             {"partition": partition} if partition else {}
         )
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
+
+
+def opened(found: Found[C], key_of: KeyOf | None = None) -> Found[C]:
+    """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
+
+    Args:
+        key_of: None for a reader without a permit.
+
+    Raises:
+        StepError: the reader gets no key.
+        FileError: the file is cut or changed.
+    """
+    if found.sealed is None:
+        return found
+    heading, open_with = found.sealed
+    key = key_of(heading) if key_of is not None else None
+    if key is None:
+        why = "is sealed, and no key that this step has got fits it: it is changed, or no permitted output reads it"
+        text = f"{found.where} {NO_KEY if key_of is None else why}"
+        raise ReadRefused(text, [TermForm("input_sealed", {"asset": heading.asset}, message=text)])
+    return replace(found, content=open_with(key), sealed=None)

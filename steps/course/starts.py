@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from comity.node.client import (
@@ -23,12 +23,14 @@ from comity.node.client import (
     WithheldForm,
 )
 from comity.node.client.earlier_values import KEYS_DIFFER
+from comity.node.client.key_forms import Keys
 from comity.node.client.subject_client import permit_values, send_index
 from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.extracts import ORCHESTRATOR
 from comity.protocol.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
-from comity.steps.course.asking import PERMITTED
+from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepRefused, unanswered
+from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.port import Measured
 from comity.steps.storage.unpromoted import kept_in
@@ -48,6 +50,7 @@ def begin_work(
     reads: bool,
     goes_on: bool = False,
     copied_from: Collection[str] = (),
+    sealing: tuple[Collection[str], Keyring] | None = None,
 ) -> tuple[StepAnswer, dict[tuple[str, str], BegunOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by asset and partition.
 
@@ -58,6 +61,7 @@ def begin_work(
         reads: verified inputs were read for `answer`.
         goes_on: as in `StartForm`.
         copied_from: the assets whose `StartForm` has `copies`.
+        sealing: the assets whose stores can seal, and the keyring that unwraps their keys.
 
     Raises:
         StepError: the work may not begin, or the node gives no answer.
@@ -74,7 +78,12 @@ def begin_work(
         some = [each for each in ordered[at : at + STARTED_TOGETHER_MAX + 1] if each.asset == first.asset]
         also = [each.partition for each in some[1:]]
         start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
-        start = replace(start, copies=first.asset in copied_from)
+        keyring = (
+            sealing[1] if sealing and first.asset in sealing[0] and first.asset in answer.sealed else None
+        )
+        start = replace(
+            start, copies=first.asset in copied_from, recipient=keyring.recipient() if keyring else None
+        )
         try:
             if values_for != answer.intent:
                 values, values_for = _values_of(client, form, answer, outputs), answer.intent
@@ -95,9 +104,9 @@ def begin_work(
                 at = 0
             continue
         for each, started in zip(some, (said, *said.also), strict=False):
-            begun[each.asset, each.partition] = BegunOutput(
-                client, answer, replace(each, values=values), started
-            )
+            sealed = keyring.unwrap(started.key) if keyring and started.key else {}
+            output = replace(each, values=values)
+            begun[each.asset, each.partition] = BegunOutput(client, answer, output, started, sealed=sealed)
             at += 1
         lapsed = False
     if values is not None:
@@ -138,6 +147,23 @@ def _asked_again(client: PatientClient, form: StepForm, before: StepAnswer) -> S
         raise unanswered(StepRefused, f"step {form.step} cannot be asked for again", exc, before) from exc
 
 
+def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+    """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
+
+    Raises:
+        StepError: it does not permit the same, or the node gives no answer.
+    """
+    try:
+        answer = client.step(before.intent, WAIT_SLICE_S)
+    except NodeError as exc:
+        raise unanswered(StepRefused, f"step {form.step} cannot be asked for again", exc, before) from exc
+    if not _is_same(before, answer, before.outputs, reads=True):
+        text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
+        raise StepRefused(text, [TermForm("permit_expired")], answer)
+    values = next((each.values for each in before.outputs), None)
+    return replace(answer, outputs=[replace(each, values=values) for each in answer.outputs])
+
+
 def _is_same(old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput], *, reads: bool) -> bool:
     """Whether a new decision permits the same."""
     if reads and new.intent != old.intent:
@@ -160,6 +186,8 @@ class BegunOutput:
     start: StartAnswer
     keys: Sequence[str] | None = None
     """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
+    sealed: Keys = field(default_factory=Keys, repr=False)
+    """The heading and the key under which it is written; empty if it is not sealed."""
 
     def indexed(self, found: Measured) -> Measured:
         """Have the node keep the index of a version's subjects, if it has any. The record then names its digest.
@@ -184,6 +212,7 @@ class BegunOutput:
             bound_by=found.bound_by,
             dataset=found.dataset,
             subjects=found.index,
+            seal=found.seal,
             older_columns=list(found.older_columns),
             pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
         )

@@ -88,6 +88,8 @@ def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
             storage.put_back(version.slot, version.output.start.put_back)
     with storage.together() as store:
         for version in versions:
+            for heading, key in version.output.sealed.items():
+                version.prepared = store.to_seal(version.prepared, heading, key)
             version.staged = store.stage(version.slot, version.prepared)
 
 

@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -35,7 +36,7 @@ from comity.protocol.toml_document import TomlDocument
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided, say_refused
 from comity.steps.course.course import Course
-from comity.steps.course.errors import StepError
+from comity.steps.course.errors import StepDeferred, StepError
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.command import run_command
@@ -49,8 +50,9 @@ from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClie
 from comity.steps.node_access.preview_choice import authority, preview_of
 from comity.steps.permits.names import changes_of_columns
 from comity.steps.permits.obligations import require_met_by_work
-from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
+from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
 from comity.steps.storage.files.named_file import NamedFile, require_whole
+from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot
 from comity.steps.storage.unpromoted import kept_in
@@ -178,7 +180,9 @@ class _Process:
         report = self._report(answer)
         if answer.outcome not in GOES_AHEAD:
             return report
-        course = _CommandCourse(self.client, form, answer, plan=plan, measured=measured)
+        course = _CommandCourse(
+            self.client, form, answer, wait_max_s=plan.wait_s, plan=plan, measured=measured
+        )
         try:
             self._work(course, report)
         except UnwritableError as exc:
@@ -190,7 +194,7 @@ class _Process:
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
-            report.outcome, report.causes = "refuse", exc.causes
+            report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
         return report
 
     def _tell_node(self, form: StepForm, words: str, codes: list[str]) -> None:
@@ -205,10 +209,13 @@ class _Process:
             StepError, UnwritableError: the command is not started.
         """
         plan, permitted = self.plan, self._all_permitted(course)
-        with work_folder(plan.path(next(iter(plan.outputs.values())).file)) as folder:
+        course.sealable.update(each.asset for each in permitted.values())
+        near = plan.path(next(iter(plan.outputs.values())).file)
+        with contextlib.ExitStack() as folders:
+            folder = cache(lambda is_sealed: folders.enter_context(work_folder(None if is_sealed else near)))
             variables = self._inputs(folder, course, report)
             places = {
-                name: laid(folder, "outputs", name, plan.path(each.file))
+                name: laid(folder(course.has_sealed), "outputs", name, plan.path(each.file))
                 for name, each in plan.outputs.items()
             }
             variables |= {_variable_of(name): str(place) for name, place in places.items()}
@@ -306,20 +313,27 @@ class _Process:
                 require_met_by_work(output)
         return permitted
 
-    def _inputs(self, folder: Path, course: Course, report: ProcessReport) -> dict[str, str]:
-        """Verify the inputs, and copy them for the process. Returns the environment variables with their paths."""
+    def _inputs(
+        self, folder: Callable[[bool], Path], course: Course, report: ProcessReport
+    ) -> dict[str, str]:
+        """Verify the inputs, and copy them for the process. Returns the environment variables with their paths.
+
+        Args:
+            folder: gives the work folder for sealed data, or the one for other data.
+        """
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
             store = self.plan.store(planned)
             if planned.partners or course.verifies(planned.asset):
                 asset = store.input(planned.asset, (planned.asset,), partners=planned.partners)
                 found = course.read(asset, planned.partition)
-                report.inputs[name], read = found.actuation, found.content.file
-            elif (plain := read_file(store.file)) is not None:
-                read = plain
+                report.inputs[name], file = found.actuation, found.content
+            elif (plain := read_whole(store.file)) is not None:
+                file = FormattedFile(plain, store.form)
             else:
                 raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
-            variables[f"COMITY_INPUT_{name.upper()}"] = str(laid(folder, "inputs", name, store.file, read))
+            path = laid(folder(file.opened is not None), "inputs", name, store.file, file.plain)
+            variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
         return variables
 
     def _words(self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]) -> dict[str, str]:

@@ -6,6 +6,8 @@
 The process reads copies, so that it reads the verified bytes even if the files change meanwhile. The work folder is on
 the disk of the first output, and only its owner can read it. The process that made it holds a lock on it, and deletes
 it at the end. The next process deletes folders that are not locked.
+
+Sealed inputs and their outputs get a work folder in memory instead.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
+from comity.node.client.memory_folder import memory_folder
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile
@@ -46,13 +49,14 @@ def laid(folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeF
 
 
 @contextlib.contextmanager
-def work_folder(near: Path) -> Generator[Path]:
-    """A work folder on the disk of a file, for as long as the context lasts.
+def work_folder(near: Path | None) -> Generator[Path]:
+    """A work folder on the disk of a file, or else in memory, for as long as the context lasts.
 
     Raises:
         FileError: the disk refuses.
+        ConfigError: there is no folder in memory.
     """
-    root = near.parent / NEXT_FOLDER
+    root = near.parent / NEXT_FOLDER if near is not None else memory_folder()
     path = root / f"{_WORK}{secrets.token_hex(16)}"
     try:
         root.mkdir(PRIVATE.folder, parents=True, exist_ok=True)

@@ -96,6 +96,10 @@ class AttestingClient(NodeClient):
     def actuate(self, form: ActuationForm) -> ActuationAnswer:
         return super().actuate(self._signed(form))
 
+    def vouched(self, statement: bytes) -> bytes:
+        """The signature of the attested context over a statement; empty if no device attests this process."""
+        return self._key.sign(statement).signature if self._key is not None else b""
+
     def _signed(self, form: ActuationForm) -> ActuationForm:
         if self._key is None:
             return form

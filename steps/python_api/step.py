@@ -469,7 +469,7 @@ def _asked(
         raise asking.not_asked(form.step, exc) from exc
     if answer.outcome not in asking.GOES_AHEAD:
         raise asking.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
-    return Course(client, form, answer, code)
+    return Course(client, form, answer, code, wait_max_s=wait_max_s)
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ from comity.steps.tables.formats import CsvSettings
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
     from comity.node.client.subject_index import Subjects
+    from comity.protocol.sealing import Heading
     from comity.steps.storage.declared_columns import Declared
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
@@ -37,6 +38,11 @@ TOGETHER_MAX: Final = 100
 TOGETHER_BYTES: Final = 64 * 1_048_576
 """Most versions that are written or read together, and the total size from which on no further version joins them: as
 much as a disk writes in about a second."""
+
+NO_KEY: Final = (
+    "is sealed, and only a governed step gets its key, under a permit. Read it in a step that writes a governed asset,"
+    " outside of audit mode. In Dagster, pass the definitions through govern(defs)"
+)
 
 P = TypeVar("P", bound="Prepared")
 S = TypeVar("S")
@@ -101,6 +107,8 @@ class Measured:
     """The digest of their index, once the node has it."""
     older_columns: Sequence[str] = ()
     """As in `ActuationForm`."""
+    seal: bytes = b""
+    """As in `ActuationForm`."""
 
 
 UNBOUND: Final = Measured(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
@@ -124,6 +132,8 @@ class Found(Generic[C]):
         recovered: this read has put the version in place.
         rows: the number of rows in its record, if it was verified.
         actuation: the id of that record.
+        sealed: its heading, and a function that opens it with its key, while it is sealed. Until then, `digest` and
+            `size` are only the word of the file.
     """
 
     content: C
@@ -135,6 +145,7 @@ class Found(Generic[C]):
     recovered: bool = False
     rows: int | None = None
     actuation: str = ""
+    sealed: tuple[Heading, Callable[[bytes], C]] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +227,11 @@ class Storage(ABC, Generic[P, S]):
             FileError: the table cannot be read.
             UnwritableError: the store does not accept the table.
         """
+
+    def to_seal(self, prepared: P, heading: Heading, key: bytes) -> P:
+        """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
+        del prepared, key
+        raise FileError(f"this store cannot seal {heading.asset}")
 
     @abstractmethod
     def stage(self, slot: Slot, prepared: P) -> S:

@@ -34,6 +34,8 @@ class Store(ABC):
     """The type by which the work says that it has written its table itself."""
     makes_copies: ClassVar[bool] = False
     """Whether partners get tables of this store only as copies that Comity makes."""
+    seals: ClassVar[bool] = False
+    """Whether the store can keep versions sealed."""
     versions: int
 
     @property

@@ -168,7 +168,7 @@ FORM_TABLES = """
     AuthorityClass: name:class weight:ppm issuers?:member[0-13] within?:class
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
-        releases?:Release[0-256]
+        releases?:Release[0-256] sealed?:class[0-256]
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
         unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000]
@@ -194,8 +194,8 @@ FORM_TABLES = """
         not_after:time
     Appraisal: attestation:digest tier:tier claims?:claims{0-16} fresh?:bool endorsements?:digest[0-16]
     Challenge: nonce:digest tpm?:digest wrapped?:bytes{0-1024}
-    ShareRelease: intent:digest permit:digest version:digest context_key:bytes{1-4096} index:0-13 commitment:digest
-        sealed:bytes{1-4096}
+    ShareRelease: to?:spiffe versions?:digest[0-1024] role?:=check|look|permit intent?:digest permit?:digest
+        worker?:short
     Checkpoint: log:=execution|governance origin:short size:natural root:digest signature:bytes{64-4096}
     Cosignature: checkpoint:digest signature:bytes{64-4096}
     Misbehaviour: rule:code records:bytes{0-1318912}[2-2]
@@ -233,7 +233,7 @@ FORM_TABLES = """
     Actuation: intent:digest permit:digest start:digest asset:asset generation:natural attempt:1-100
         content:Content metering:Metering inputs?:digest[0-10000] partition?:short previous?:digest
         attestation?:digest transitions?:digest[0-64] subjects?:digest
-        pseudonym_keys?:short[0-2] signature?:bytes{0-4096}
+        pseudonym_keys?:short[0-2] signature?:bytes{0-4096} seal?:bytes{40-40}
     Content: digest:digest size:natural media_type:short rows?:natural columns?:column[0-10000]
         bound_by?:=nothing|table|value
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural
@@ -402,7 +402,6 @@ DEPENDENCIES = {
     "actuation": ("intent", "permit", "start", "inputs", "transitions", "attestation"),
     "attestation": ("endorsements",),
     "appraisal": ("attestation", "endorsements"),
-    "share_release": ("intent", "permit", "version"),
     "cosignature": ("checkpoint",),
 }
 

@@ -525,11 +525,8 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
             salt=SALT,
             intent=made["intent"].id,
             permit=made["permit"].id,
-            version=made["actuation"].id,
-            context_key=digest("public key of the context"),
-            index=1,
-            commitment=digest("share"),
-            sealed=b"a sealed share",
+            to=f"spiffe://{NORTH}/operator/7f3a",
+            versions=(made["actuation"].id,),
         ),
         T0 + 21,
     )

@@ -26,6 +26,7 @@ _WORDS: Final[Mapping[str, str]] = {
     "class": "class of authority",
     "releases": "copies for members",
     "rules": "text of the rules",
+    "sealed": "sealed data classes",
 }
 
 
@@ -199,6 +200,8 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     if policy["releases"]:
         rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
         table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
+    if policy.get("sealed"):
+        out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
     if full:
         out.print(f"  Text of the rules of {policy['name']}:")
         for line in policy["text"].splitlines():
@@ -294,6 +297,7 @@ _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
         "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
         or "any copy"
     ),
+    "sealed": lambda value: ", ".join(value) or "none",
     "observation_weight": lambda value: f"{value} ppm",
     "weight_min": lambda value: f"{value} ppm",
 }

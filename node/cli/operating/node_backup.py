@@ -45,20 +45,25 @@ MIB: Final = 1_048_576
     "comity node backup --force /backups/comity.backup",
 )
 def backup(
-    at: Here, file: Annotated[Path, argument("FILE", "The backup file to write.")], force: ForceOption = False
+    at: Here,
+    file: Annotated[Path, argument("FILE", "The backup file to write.")],
+    force: ForceOption = False,
+    new_secret: Annotated[
+        bool, flag("--new-secret", "Seal new versions under a new secret. The old secrets stay.")
+    ] = False,
 ) -> None:
     """Write a backup of a node into one file: settings, coalition and store. The node may keep running.
 
     The backup has no signing key: keep a copy of the organization's key elsewhere. Anybody who has the backup can
-    read the node's data and connect in its place, so protect it as you protect the node. `comity node restore` makes
-    a node from it.
+    read the node's data, open your sealed files and connect in its place, so protect it as you protect the node.
+    `comity node restore` makes a node from it. The first backup makes the secret for sealed assets.
     """
     from comity.node.maintenance.backup import write_backup
 
     hand = at.hand()
     hand.require_made()
     with work("making a backup", as_json=at.as_json) as shown:
-        made = write_backup(hand.home, file, force=force, told=shown.told)
+        made = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.told)
     size = file.stat().st_size
     value = {
         "file": str(file),

@@ -18,6 +18,12 @@ if TYPE_CHECKING:
     from comity.node.client.version_answers import AssetsMade, AssetUse, AssetUses, PartnerCopy
 
 EVERY: Final = {"*": "every member"}
+_FOR: Final = {
+    "permit": "under a permit",
+    "write": "to write them",
+    "check": "for a check",
+    "look": "for a look",
+}
 _READS: Final = "the node reads its records"
 
 app = new_app()
@@ -49,7 +55,7 @@ def uses(
         ),
     ] = False,
 ) -> None:
-    """Show the uses of an asset, the copies that partners got, and the looks of officers at results.
+    """Show the uses of an asset, the copies that partners got, the looks of officers, and who got keys.
 
     Each line is one person, agent or automation that wrote one asset for one purpose. A step counts if it could read
     the data: an own step that has started, or a partner's step that was permitted.
@@ -102,6 +108,14 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
         out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
     if said.get("looks_more"):
         out.print(f"{said['looks_more']} older looks are left out.")
+    for each in said.get("keys", ()):
+        who = own_name(each["who"].removeprefix("spiffe://"), own) + f" (worker {each['worker']})" * bool(
+            each["worker"]
+        )
+        out.print(
+            f"{who} got the keys of {counted(each['versions'], 'version')} {_FOR[each['role']]}, the last at"
+            f" {when(each['last'])}."
+        )
     _say_unknown(out, said["unknown"])
 
 

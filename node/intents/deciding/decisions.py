@@ -40,6 +40,7 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from comity.attestation.judgement.case import Fault
+from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import Narrowed
@@ -49,6 +50,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, together
 from comity.node.facts import answers
 from comity.node.facts.assets import asset_id
+from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.unnamed_runs import is_apart
 from comity.node.intents.deciding import filing, meet
 from comity.node.intents.deciding.meet import (
@@ -159,7 +161,20 @@ def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
     ]
     # One answer is its own meet.
     met = decided[0].answer if len(decided) == 1 else _carried_out(decided, by_asset=by_asset)
-    return replace(met, governed_inputs=_inputs_verified(decided))
+    met = replace(met, governed_inputs=_inputs_verified(decided))
+    return _with_sealed(met, decided) if met.outcome in answers.PERMITTED else met
+
+
+def _with_sealed(met: StepAnswer, decided: Sequence[meet.Decided]) -> StepAnswer:
+    """The answer with the outputs that any of their coalitions seals, and the inputs that need keys."""
+    outputs, inputs = set[str](), set[str]()
+    for each in decided:
+        intent, permit = each.pursuit.intent, each.pursuit.standing_permit
+        if permit is not None:
+            outputs.update(one.group.asset for one in sealed_outputs(each.core, intent.body, permit.body))
+            read = inputs_permitted(each.core, intent, permitted_classes(intent.body, permit.body.claims))
+            inputs.update(made.body.asset for holder, made in read if is_sealed(holder, made))
+    return replace(met, sealed=sorted(outputs), sealed_inputs=sorted(inputs))
 
 
 def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnswer:

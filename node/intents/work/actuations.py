@@ -34,6 +34,7 @@ from comity.node.facts.permit_use import (
     require_nothing_adverse,
     require_within,
 )
+from comity.node.facts.sealing import sealed_outputs
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
@@ -46,6 +47,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.extracts import source_of
+from comity.protocol.sealing import SECRET_ID_BYTES, salt_of
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import way_in
@@ -72,6 +74,10 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
+    for one in (each for each in (form, *form.also) if each.seal):
+        # With the salt of another version, a permit for this one would get the key of that one.
+        if one.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(one.start, "start"), one.partition):
+            raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
     (first, own), *others = _deciders(core, form)
     forms = [replace(v, intent=own.hex()) if v.intent == form.intent else v for v in (form, *form.also)]
     twins: dict[Core, list[ActuationForm]] = {}
@@ -182,6 +188,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
         raise Refused("not_permitted", "a dry run is verified and discarded: it commits nothing")
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
         raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
+    is_sealed = any(each.group.asset == asset for each in sealed_outputs(core, intent.body, permit.body))
     under = core.holdings.under(permit.id)
     filled = promoted_partitions(under, permit.id, asset)
     promoted = _own(core, under, "promoted") if repeats else ()
@@ -200,6 +207,8 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
                 if each.partition in filled:
                     raise Refused("permit_used", "something was written under this permit already")
                 require_free_slot(core, intent, asset, each.partition)
+                if is_sealed and not each.seal:
+                    raise Refused("store_not_sealing", f"policy seals {asset}, and this version is in clear")
                 if not looked:
                     require_nothing_adverse(core.holdings, intent, permit)
                     looked = True
@@ -252,7 +261,7 @@ def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]
             obligation=entry.obligation,
             column=entry.column,
             rows=entry.rows,
-            values=tuple(entry.values),
+            values=() if each.form.seal else tuple(entry.values),
             partition=each.form.partition,
         )
         for each in versions[: len(ids)]
@@ -381,6 +390,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
         pseudonym_keys=tuple(form.pseudonym_keys),
         signature=form.signature if claim.state.context_key else b"",
+        seal=form.seal or None,
     )
     if outcome == "promoted":
         require_within(body, permitted)

@@ -43,6 +43,7 @@ from comity.node.facts.results import (
     results_in,
     together,
 )
+from comity.node.facts.sealing import must_be_sealed
 from comity.node.facts.unconfirmed import approvers_waiting, term_of
 from comity.node.facts.versions import held_version
 from comity.node.home.copy_notes import Note
@@ -81,6 +82,11 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         require_lists_of_version(core, records.values(), made.header.realm)
     except Refused as exc:
         return ReleaseAnswer(False, [], [], [term_of(exc)], "", "")
+    if form.copying and not form.sealed and must_be_sealed(core, made):
+        text = f"policy seals {made.body.asset}, and this version is in clear: run `comity key seal` on its store"
+        return ReleaseAnswer(
+            False, causes=[TermForm("copy_not_sealed", {"asset": made.body.asset}, message=text)]
+        )
     core = sharing[0]
     made, state = _own_version(core, records[core].id)
     members = core.holdings.epoch.members

@@ -57,7 +57,14 @@ from comity.steps.storage.disk.file_system import (
     take_group,
     take_rights,
 )
-from comity.steps.storage.disk.large_files import LargeFile, ReadFile, Written, copy_of, opened_large
+from comity.steps.storage.disk.large_files import (
+    FILE_BYTES_MAX,
+    LargeFile,
+    ReadFile,
+    Written,
+    copy_of,
+    opened_large,
+)
 from comity.steps.storage.disk.locks import (
     LOCK_ENDING,
     WriterLock,
@@ -67,6 +74,7 @@ from comity.steps.storage.disk.locks import (
     part_of,
     take_away,
 )
+from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
 from comity.steps.storage.generations import Generation, generation_of, made_in, number_after
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
@@ -90,8 +98,6 @@ NEXT_MAX: Final = 16
 LEFT_OVER_S: Final = 86_400
 """Age of staged bytes after which their writer must have ended: no write lasts a day."""
 
-FILE_BYTES_MAX: Final = 4 * 1_073_741_824
-"""Largest file that is held in memory, so that exactly the hashed bytes are parsed."""
 SIDECAR_BYTES_MAX: Final = 8 * 1_048_576
 """Largest sidecar. It holds an actuation with its decision, so it fits into a request to the node."""
 NAME_BYTES_MAX: Final = 255
@@ -269,7 +275,7 @@ class AssetFolder:
             self._finish(path)
             return True
 
-    def promote_copy(self, path: Path, found: ReadFile | LargeFile, sidecar: bytes) -> None:
+    def promote_copy(self, path: Path, found: VersionFile, sidecar: bytes) -> None:
         """Put a recorded version in place as a copy.
 
         The staged file with the same bytes stays for its writer, which may still be running.
@@ -495,7 +501,7 @@ def _is_same(path: Path, kept: Path) -> bool:
     return one is not None and one == _sidecar_at(kept)
 
 
-def _readable(path: Path) -> ReadFile | LargeFile | None:
+def _readable(path: Path) -> VersionFile | None:
     """Read a file. Returns None if it cannot be read, as if it did not exist."""
     try:
         return read_own(path)
@@ -517,9 +523,9 @@ def _sidecar_at(path: Path) -> bytes | None:
         return None
 
 
-def _lies_at(path: Path, found: ReadFile | LargeFile) -> bool:
+def _lies_at(path: Path, found: VersionFile) -> bool:
     """Whether a file has the same bytes as one that was read."""
-    if isinstance(found, ReadFile):
+    if isinstance(found, ReadFile) and sealed_at(path) is None:
         return holds(path, found.data)
     there = _readable(path)
     return there is not None and there.digest == found.digest
@@ -535,7 +541,7 @@ def results_folder(path: Path) -> Path:
     return path.parent / RESULTS_FOLDER / short_name(path)
 
 
-def version_with(path: Path, digest: str) -> ReadFile | LargeFile | None:
+def version_with(path: Path, digest: str) -> VersionFile | None:
     """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
     found = map(_readable, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
     return next((each for each in found if each is not None and each.digest == digest), None)
@@ -593,6 +599,11 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
     return ReadFile(path, data, hashlib.sha256(data).hexdigest())
 
 
+def read_whole(path: Path) -> ReadFile | SealedFile | None:
+    """Read a version into memory. A sealed one stays on disk until it is opened. Raises as `read_file`."""
+    return sealed_at(path) or read_file(path)
+
+
 def read_sidecar(path: Path) -> bytes | None:
     """The sidecar of a file; None if it has none. Raises as `read_file`."""
     found = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
@@ -608,12 +619,14 @@ def actuation_beside(path: Path) -> Actuation | None:
     return made[1] if made is not None else None
 
 
-def read_own(path: Path) -> ReadFile | LargeFile | None:
+def read_own(path: Path) -> VersionFile | None:
     """Hash a file in the organization's own folder. A large one stays on disk. Returns None if it does not exist.
 
     Raises:
         FileError: as `read_file`.
     """
+    if (sealed := sealed_at(path)) is not None:
+        return sealed
     # If a large file cannot be read, `read_file` says why.
     with contextlib.suppress(OSError):
         if (opened := opened_large(path)) is not None:

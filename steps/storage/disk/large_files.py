@@ -15,6 +15,8 @@ from typing import BinaryIO, Final, Self, TypeAlias
 
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
 
+FILE_BYTES_MAX: Final = 4 * 1_073_741_824
+"""Largest file that is held in memory, so that exactly the hashed bytes are parsed."""
 LARGE_FILE_BYTES: Final = 16 * 1_048_576
 """Size from which on a file stays on disk while it is used. The table in it takes several times its bytes."""
 _WAITING_MAX: Final = 8
@@ -41,6 +43,11 @@ class ReadFile:
         """Its content for another version: the bytes."""
         return self.data
 
+    @property
+    def content(self) -> bytes | Written:
+        """Its content for a copy."""
+        return self.data
+
 
 @dataclass(frozen=True, slots=True)
 class LargeFile:
@@ -58,6 +65,11 @@ class LargeFile:
     def kept(self) -> bytes | Path:
         """Its content for another version: the file itself, which is linked and not copied."""
         return self.path
+
+    @property
+    def content(self) -> bytes | Written:
+        """Its content for a copy."""
+        return copy_of(self.opened)
 
     @property
     def stands(self) -> bool:

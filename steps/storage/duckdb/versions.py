@@ -25,7 +25,8 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX
+from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_BYTES_MAX
+from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.duckdb.connection import Connection, asked
 from comity.steps.storage.duckdb.engines import use_all_cores
 from comity.steps.storage.generations import generation_of, number_after

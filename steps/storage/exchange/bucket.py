@@ -26,6 +26,7 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
 from comity.steps.storage.disk.large_files import ReadFile, Written
+from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
 from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
 from comity.steps.storage.port import FileError
@@ -96,7 +97,7 @@ class BucketExchange:
             files, root = self._opened()
             return _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
         where = self.where(name)
         for _ in range(READS_MAX):
             beside = self.sidecar(name)
@@ -110,7 +111,8 @@ class BucketExchange:
             with self._translated(f"{where} cannot be read"), contextlib.suppress(FileNotFoundError):
                 files, root = self._opened()
                 data = _received(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
-                return ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), beside
+                sealed = sealed_in(Path(name), data)
+                return sealed or ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), beside
         raise FileError(
             f"the bytes of {where} are missing, or were replaced {READS_MAX} times while they were read"
         )

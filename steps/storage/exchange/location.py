@@ -27,11 +27,13 @@ from comity.steps.storage.disk.asset_folder import (
     AssetFolder,
     read_file,
     read_sidecar,
+    read_whole,
     sidecar_of,
 )
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import ReadFile, Written, copy_of
 from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.sealed_files import SealedFile
 from comity.steps.storage.generations import digest_in, generation_of
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
@@ -72,7 +74,7 @@ class Exchange(Protocol):
         """
         ...
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
         """A copy with its sidecar, read once; None if there is no copy.
 
         Raises:
@@ -108,7 +110,7 @@ def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | 
     """Wait until nobody else copies an own file. Yields its content; None if a later version has replaced it meanwhile.
 
     Args:
-        data: its bytes; None if it is large. Then it is read from its place.
+        data: its bytes; None if it is large or sealed. Then it is read from its place.
 
     Raises:
         FileError: the disk refuses.
@@ -175,12 +177,12 @@ class FolderExchange:
     def sidecar(self, name: str) -> bytes | None:
         return read_sidecar(self.root / name)
 
-    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
         # The size of a CSV file says little about the memory that its table takes: the parser keeps the limit.
         del bytes_max
         path = self.root / name
-        # A partner can change its file at any time, so its bytes are held in memory.
-        file = read_file(path)
+        # A partner can change its file at any time, so its bytes, or its plaintext, are held in memory.
+        file = read_whole(path)
         if file is None:
             return None
         beside = self.sidecar(name) or b""

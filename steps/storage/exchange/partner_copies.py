@@ -45,7 +45,8 @@ from comity.steps.storage.disk.asset_folder import (
     results_folder,
     version_with,
 )
-from comity.steps.storage.disk.large_files import LargeFile, Written, copy_of
+from comity.steps.storage.disk.large_files import Written
+from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
 from comity.steps.storage.exchange.shared_locations import Shared
@@ -122,7 +123,7 @@ class PartnerCopies:
         """Make the copies that are released. Each release is on record before its copy is made.
 
         Args:
-            data: the bytes of the own file; None if it is large. Then it is copied from its place.
+            data: the bytes of the own file; None if it is large or sealed. Then it is copied from its place.
 
         Raises:
             CopyFailedError: a location refuses. The copy is due.
@@ -133,8 +134,10 @@ class PartnerCopies:
         given: GivenAway | None = None
         refused: list[TermForm] = []
         old: set[OldVersion] = set()
+        # A file is copied from its place only while it has this sidecar.
+        is_sealed = data is None and sealed_at(self.own) is not None
         for member, exchange in self.shared.locations.items():
-            beside, lacking = self._released(client, actuation, member, old=old)
+            beside, lacking = self._released(client, actuation, member, sealed=is_sealed, old=old)
             if lacking:
                 refused += lacking
                 continue
@@ -174,11 +177,12 @@ class PartnerCopies:
                     gone = f"the approved version {actuation[:16]} is not kept here any more: make the asset again"
                     lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
                     if file is not None:
-                        sidecar, lacking = self._released(client, actuation, member)
+                        sidecar, lacking = self._released(
+                            client, actuation, member, sealed=isinstance(file, SealedFile)
+                        )
                         if not lacking:
                             self._tell_published(client, actuation, exchange)
-                            content = copy_of(file.opened) if isinstance(file, LargeFile) else file.data
-                            self._write(exchange, content, sidecar)
+                            self._write(exchange, file.content, sidecar)
                             self._note_result(member, actuation)
                             made = True
                             break
@@ -195,6 +199,7 @@ class PartnerCopies:
         member: str,
         *,
         copying: bool = True,
+        sealed: bool = False,
         old: set[OldVersion] | None = None,
     ) -> tuple[bytes, Sequence[TermForm]]:
         """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results.
@@ -203,7 +208,7 @@ class PartnerCopies:
             old: gets the version before, if its copy is to be deleted.
         """
         before = self._results()
-        said = _answer(client, ReleaseForm(actuation, member, copying))
+        said = _answer(client, ReleaseForm(actuation, member, copying, sealed))
         if said.old is not None and old is not None:
             old.add(said.old)
         if said.kept is not None:

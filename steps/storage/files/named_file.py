@@ -12,7 +12,8 @@ from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import Declared
-from comity.steps.storage.disk.asset_folder import FILE_BYTES_MAX, AssetFolder
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.exchange.location import FolderExchange
 from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
@@ -51,7 +52,7 @@ class NamedBytes(NamedTable):
         del declared  # only tables have declarations
         staged.require_unchanged()
         require_whole(permitted)
-        return self.describe(staged)
+        return replace(self.describe(staged), seal=staged.seal)
 
     def describe(self, staged: StagedFile) -> Measured:
         return Measured(staged.digest, staged.size, self.media_type, 0, ())

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.forms import DatasetForm
+from comity.protocol.sealing import MAGIC, Heading
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
@@ -26,12 +27,21 @@ from comity.steps.storage.disk.asset_folder import (
     read_file,
     read_own,
     read_sidecar,
+    read_whole,
     unfinished,
 )
 from comity.steps.storage.disk.large_files import Hashing, LargeFile, ReadFile, Written, copy_of, opened_large
 from comity.steps.storage.disk.local_paths import require_room
 from comity.steps.storage.disk.locks import WriterLock, take_away
+from comity.steps.storage.disk.sealed_files import (
+    Plaintext,
+    SealedFile,
+    VersionFile,
+    require_sealable,
+    sealing,
+)
 from comity.steps.storage.port import (
+    NO_KEY,
     TOGETHER_BYTES,
     FileError,
     FileMissingError,
@@ -60,6 +70,7 @@ class PreparedFile:
         adopted: the work has written the bytes itself.
         beyond: why the bytes are no table within their permit, if that is known before they are staged.
         restricted: what was taken out of a file that the work has written.
+        sealed: the heading and the key under which it is staged.
     """
 
     data: bytes
@@ -67,6 +78,7 @@ class PreparedFile:
     beyond: UnwritableError | None = None
     parts: Written | None = None
     restricted: Restricted | None = None
+    sealed: tuple[Heading, bytes] | None = field(default=None, repr=False)
 
     @property
     def size(self) -> int:
@@ -78,6 +90,7 @@ class StagedFile:
     """A staged file, the bytes that were written into it, and their digest.
 
     `lock`: while it is held, no other process deletes the file. `large`: the file itself, if it was written in parts.
+    `ciphertext`: the state of a sealed file when it was written.
     """
 
     path: Path
@@ -86,6 +99,11 @@ class StagedFile:
     digest: str
     lock: WriterLock = field(repr=False, compare=False)
     large: LargeFile | None = None
+    ciphertext: tuple[int, int, int] | None = None
+
+    @property
+    def seal(self) -> bytes:
+        return self.prepared.sealed[0].seal if self.prepared.sealed is not None else b""
 
     @property
     def size(self) -> int:
@@ -94,29 +112,61 @@ class StagedFile:
     def require_unchanged(self) -> None:
         """Check that nobody else has changed the file since it was written.
 
-        A large file was hashed while it was written. Its time and its size show changes, and it is not hashed again.
+        A large or sealed file was hashed while it was written. Its time and its size show changes, and it is not hashed
+        again.
 
         Raises:
             UnwritableError: somebody has.
             FileError: the file cannot be read.
         """
-        if not (holds(self.beside, self.prepared.data) if self.large is None else self.large.stands):
+        if self.ciphertext is not None:
+            stands = _state_of(self.beside) == self.ciphertext
+        else:
+            stands = holds(self.beside, self.prepared.data) if self.large is None else self.large.stands
+        if not stands:
             raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
+        if self.ciphertext is None and self.prepared.data.startswith(MAGIC):
+            raise unwritable(
+                "not_a_table", "the data are a sealed file, which readers would take for another version"
+            )
+
+
+def _state_of(path: Path) -> tuple[int, int, int]:
+    """Raises: FileError: the file is gone."""
+    try:
+        found = path.lstat()
+    except OSError as exc:
+        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
+    return found.st_ino, found.st_mtime_ns, found.st_size
 
 
 @dataclass(frozen=True, slots=True)
 class FormattedFile:
     """A file with its format.
 
-    `is_left`: the file is staged, and its writer had ended before it was read.
+    `is_left`: the file is staged, and its writer had ended before it was read. `opened`: the plaintext of a sealed
+    file. `file` stays sealed, so that no copy of it is in clear.
     """
 
-    file: ReadFile | LargeFile
+    file: VersionFile
     form: Format
     is_left: bool = False
+    opened: ReadFile | None = None
+
+    @property
+    def plain(self) -> ReadFile | LargeFile:
+        """The file for a parser. Raises: FileError: it is sealed, and was not opened."""
+        if not isinstance(self.file, SealedFile):
+            return self.file
+        if self.opened is None:
+            raise FileError(f"{self.file.path} {NO_KEY}")
+        return self.opened
 
     def found(self, where: str, sidecar: bytes) -> Found[FormattedFile]:
-        return Found(self, self.file.digest, self.file.size, where, sidecar, MEDIA_TYPES[self.form])
+        found = Found(self, (file := self.file).digest, file.size, where, sidecar, MEDIA_TYPES[self.form])
+        if not isinstance(file, SealedFile):
+            return found
+        return replace(found, sealed=(file.heading, lambda key: replace(self, opened=file.opened(key))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,10 +257,15 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
         return self.prepare(restricted(cells, as_met(permitted)).table)
 
+    def to_seal(self, prepared: PreparedFile, heading: Heading, key: bytes) -> PreparedFile:
+        return replace(prepared, sealed=(heading, key))
+
     def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
         path, data = self.path(slot), prepared.data
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
         self.place.finish(path)
+        if prepared.sealed is not None:
+            return self._staged_sealed(path, prepared, *prepared.sealed)
         if prepared.parts is not None:
             beside, lock, large = self._staged_in_parts(path, prepared.parts)
             return StagedFile(path, beside, prepared, large.digest, lock, large)
@@ -218,6 +273,18 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             hashing = beside_the_disk.submit(hashlib.sha256, data)
             beside, lock = self.place.stage(path, data)
             return StagedFile(path, beside, prepared, hashing.result().hexdigest(), lock)
+
+    def _staged_sealed(self, path: Path, prepared: PreparedFile, heading: Heading, key: bytes) -> StagedFile:
+        """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
+        plain = Plaintext(path, prepared.data)
+        with Hashing(plain) as hashing:
+            if prepared.parts is not None:
+                prepared.parts(cast("BinaryIO", hashing))
+        data = plain.getvalue()
+        require_sealable(path, len(data))
+        digest = hashing.digest if prepared.parts is not None else hashlib.sha256(data).hexdigest()
+        beside, lock = self.place.stage(path, sealing(data, digest, heading, key))
+        return StagedFile(path, beside, replace(prepared, data=data), digest, lock, None, _state_of(beside))
 
     def _staged_in_parts(self, path: Path, write: Written) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
@@ -266,7 +333,15 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 # All of it can be read.
                 pass
         names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
-        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names, subjects=subjects)
+        return Measured(
+            staged.digest,
+            staged.size,
+            MEDIA_TYPES[self.form],
+            rows,
+            names,
+            subjects=subjects,
+            seal=staged.seal,
+        )
 
     def describe(self, staged: StagedFile) -> Measured:
         return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
@@ -314,8 +389,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             if file is not None:
                 yield FormattedFile(file, self.form, is_left).found(str(beside), b"")
 
-    def _read(self, path: Path) -> ReadFile | LargeFile | None:
-        return read_file(path) if self.form == "csv" else read_own(path)
+    def _read(self, path: Path) -> VersionFile | None:
+        return read_whole(path) if self.form == "csv" else read_own(path)
 
     def finish(self, slot: Slot, staged: Found[FormattedFile], sidecar: bytes) -> None:
         if staged.content.is_left:

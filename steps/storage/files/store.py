@@ -17,7 +17,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
-from comity.steps.storage.disk.large_files import LargeFile, opened_large
+from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import Exchange, name_of
@@ -103,6 +103,7 @@ class Files(Store):
 
     written_kind: ClassVar[type] = WrittenFile
     makes_copies: ClassVar[bool] = True
+    seals: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
@@ -130,12 +131,19 @@ class Files(Store):
         from comity.steps.tables.arrow import ReadBounds, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        content = found.content
-        if isinstance(content.file, LargeFile):
-            return ParquetTable(content.file.opened)
+        content, file = found.content, found.content.plain
+        if isinstance(file, LargeFile):
+            return ParquetTable(file.opened)
+        if (
+            content.opened is not None
+            and not partners
+            and content.form == "parquet"
+            and file.size >= LARGE_FILE_BYTES
+        ):
+            return ParquetTable(file.data)
         bounds = ReadBounds(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
-        return parse_table(content.file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
+        return parse_table(file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
 
     def table_written(self, written: WrittenFile) -> object:
         from comity.steps.tables.arrow import written_table
@@ -182,7 +190,7 @@ class Files(Store):
                 and copies.are_due(found.sidecar, recovered=found.recovered)
             ):
                 # Publish the version that was read, not the current file: a later version may have replaced it.
-                data = None if isinstance(file, LargeFile) else file.data
+                data = file.data if isinstance(file, ReadFile) else None
                 return copies.make(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
 

@@ -1,0 +1,44 @@
+"""Values that pass between the ops of a graph with sealed data. They are stored sealed, under a key of their step."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import pickle
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from comity.node.client import TermForm
+from comity.steps.course.course import Course
+from comity.steps.course.errors import ReadRefused, refusing
+from comity.steps.storage.disk.sealed_files import sealed_in, sealing
+
+
+@dataclass(frozen=True, slots=True)
+class SealedValue:
+    """A pickled value as a sealed file."""
+
+    data: bytes = field(repr=False)
+
+
+def sealed_value(step: Course, value: object) -> object:
+    """The value to store: sealed if the step has sealed data. Raises: StepError: the node gives no key."""
+    if not step.has_sealed:
+        return value
+    plain, sealed = pickle.dumps(value), io.BytesIO()
+    sealing(plain, hashlib.sha256(plain).hexdigest(), *step.own_key())(sealed)
+    return SealedValue(sealed.getvalue())
+
+
+def opened_value(step: Course | None, value: SealedValue) -> object:
+    """The value that an earlier op has stored. Raises: StepError: another step has sealed it, or it was changed."""
+    with refusing(ReadRefused, "the value of an earlier op is not read", None):
+        file = sealed_in(Path("the value"), value.data)
+        heading, key = step.own_key() if step is not None and step.has_permit else (None, b"")
+        if file is None or file.heading != heading:
+            text = (
+                "the value of an earlier op is sealed under another permit: materialize the whole asset again"
+            )
+            raise ReadRefused(text, [TermForm("input_sealed", message=text)])
+        # Only a process under this permit can have written these bytes.
+        return pickle.loads(file.opened(key).data)  # noqa: S301

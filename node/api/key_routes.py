@@ -1,0 +1,83 @@
+"""The routes for sealed versions. Keys pass through the node of a reader only in their wrapping."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.responses import Response
+
+from comity.node.api.context import At, json_answer, routes_for
+from comity.node.api.openapi import answer_named
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.service import Service
+from comity.node.facts.sealing import must_be_sealed
+from comity.node.intents.work import keys
+from comity.node.messages.escaping import visible
+from comity.protocol.errors import DecodeError
+from comity.protocol.execution import Actuation
+from comity.protocol.frames import AskKeysFrame, KeysFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.identifiers import member_of
+
+ANSWER_S: Final = 20.0
+"""The time that a writer gets for one request. It checks each version, and syncs a record."""
+_PASSING: Final = ("permit_expired", "governance_missing", "no_answer")
+"""A writer may say these while it, or this node, has yet to learn of an epoch."""
+
+routes = routes_for("bridge")
+reader_routes = routes_for("reader")
+
+
+@routes.post("/keys", answer_named("KeysAnswer"))
+async def input_keys(at: At, form: KeysForm) -> Response:
+    """The keys of sealed inputs, from their writers."""
+    # A worker gets keys under its own intents, and checks only versions that it could copy.
+    await at.admit(ReleaseForm(form.to_check, "") if form.to_check else id_in_form(form.intent, "intent"))
+    home = at.surroundings.home
+    if form.to_check:
+        worker = at.worker.name if at.worker is not None else ""
+        return json_answer(KeysAnswer([await at.service.call(keys.for_check, at.core, home, form, worker)]))
+    wanted = await at.service.call(keys.for_step, at.core, home, form)
+    answer = KeysAnswer(wanted.wrapped)
+    for core, writer, request in wanted.requests:
+        if writer in answer.waits_for:
+            continue
+        if wrapped := await _from_writer(at.service.of(core), writer, request):
+            answer.wrapped.append(wrapped)
+        else:
+            answer.waits_for.append(writer)
+    return json_answer(answer)
+
+
+async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> bytes:
+    """The wrapped keys from any node of a writer; empty if it is worth asking again.
+
+    Raises:
+        Refused: `key_refused`, with the writer's reason.
+    """
+    problem = ProblemFrame("no_answer")
+    for name in sorted(each for each in service.connected_nodes() if member_of(each) == writer):
+        try:
+            said = decode_answer(await service.ask_peer(name, encode_frame(request), ANSWER_S) or b"")
+        except DecodeError:
+            continue
+        if isinstance(said, KeysFrame):
+            return said.wrapped
+        problem = said if isinstance(said, ProblemFrame) else problem
+    if problem.code in _PASSING:
+        return b""
+    raise Refused("key_refused", f"{writer} gives no key: {visible(problem.detail or problem.code)}")
+
+
+@reader_routes.post("/sealed-versions", answer_named("SealedVersions"))
+async def sealed_versions(at: At, form: SealedVersions) -> Response:
+    """Those of some versions of this organization that a policy seals."""
+
+    def is_sealed(version: bytes) -> bool:
+        core = at.core.coalitions.holder(version, at.core)
+        made = core.holdings.get(version, Actuation)
+        return made is not None and made.member == core.identity.member and must_be_sealed(core, made)
+
+    found = [each for each in form.versions if await at.service.call(is_sealed, id_in_form(each, "versions"))]
+    return json_answer(SealedVersions(found))

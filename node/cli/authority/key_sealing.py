@@ -1,0 +1,87 @@
+"""`comity key seal` and `comity key unseal`: encrypt the versions that exist, and get your own data back in clear."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import HomeOption, JsonOption, argument, hand_of, option
+from comity.node.cli.terminal.output import show_lines
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.steps.storage.files.in_place import Changed
+
+app = new_app()
+
+
+@command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
+def seal(
+    place: Annotated[str, argument("PLACE", "The `base` folder of a store, or an exchange.")],
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Encrypt the existing versions of your assets that a policy seals, in their place.
+
+    The records stay as they are. You can interrupt the command, and run it again. The node has to run. For a bucket,
+    the credentials come from the environment. The exit status is 1 if a file could not be sealed.
+    """
+    from comity.node.home.sealing_secrets import sealing_secret
+    from comity.steps.storage.files import in_place
+
+    hand = hand_of(home, None)
+    hand.require_made()
+    with work("sealing", as_json=as_json) as shown:
+        done = in_place.seal(place, hand.reader(), sealing_secret(hand.home), shown.told)
+    said = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
+    if not (done.changed or done.already or done.problems):
+        said = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."
+    _show(done, said, as_json=as_json)
+
+
+@command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
+def unseal(
+    folder: Annotated[
+        str, argument("FOLDER", "The `base` folder of your store. Partners must not be able to read it.")
+    ],
+    backup: Annotated[
+        Path | None, option("FILE", "A backup of the node, instead of its directory.", "--backup")
+    ] = None,
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Decrypt your own sealed files in their place, without a running node or a quorum.
+
+    Each file becomes the Parquet or CSV file that its record names. No record tells of it. You can interrupt the
+    command, and run it again. The exit status is 1 if a file stays sealed.
+    """
+    from comity.node.home.sealing_secrets import all_secrets
+    from comity.node.maintenance.backup import sealing_secrets_in
+    from comity.protocol.sealing import secret_id
+    from comity.steps.storage.files import in_place
+
+    if backup is None:
+        hand_of(home, None).require_made()
+    found = (
+        sealing_secrets_in(backup) if backup is not None else all_secrets(hand_of(home, None).home).values()
+    )
+    if not found:
+        raise ConfigError(
+            f"{backup or 'the node directory'} has no secret for sealed files: name a newer --backup"
+        )
+    with work("unsealing", as_json=as_json) as shown:
+        done = in_place.unseal(folder, {secret_id(each): each for each in found}, shown.told)
+    _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
+
+
+def _show(done: Changed, said: str, *, as_json: bool) -> None:
+    show_lines(asdict(done), as_json, said, *(f"Left as it is: {each}" for each in done.problems))
+    if done.problems:
+        raise typer.Exit(NEGATIVE)

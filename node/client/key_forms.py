@@ -1,0 +1,118 @@
+"""The requests for the keys of sealed versions, and the wrapping in which keys travel (HPKE, RFC 9180).
+
+Spec: docs/spec/sealing.md.
+"""
+
+from __future__ import annotations
+
+import importlib
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.sealing import Heading
+
+Keys: TypeAlias = dict[Heading, bytes]
+"""The key for each heading that a file may have."""
+
+_INFO: Final = b"comity keys v1"
+_Pairs: TypeAlias = list[tuple[Heading, bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class Recipient:
+    """The fresh X25519 key of a step's process, for which keys are wrapped."""
+
+    key: bytes
+    signature: bytes = b""
+    """The signature of the attested context over the key. From tier 2 on, no key is given without it."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeysForm:
+    """The keys of some inputs of a permitted step, or of one own version that a check reads."""
+
+    recipient: Recipient
+    intent: str = ""
+    assets: list[str] = field(default_factory=list[str])
+    """The inputs, by their names or whole ids."""
+    to_check: str = ""
+    """The id of a version, instead of an intent."""
+    own: bool = False
+    """Whether the step wants its own key, for values that pass between its processes. It opens no version."""
+    permit: str = ""
+    """The permit that the step knows. If the intent has another one by now, the step has to read that first."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeysAnswer:
+    """The keys that were given. Each giving is on disk at the writer's node."""
+
+    wrapped: list[bytes] = field(default_factory=list[bytes], repr=False)
+    waits_for: list[str] = field(default_factory=list[str])
+    """The writers that have not answered. Ask again."""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedVersions:
+    """The ids of versions. The answer has those of this organization that a policy seals."""
+
+    versions: list[str]
+
+
+def ciphers(module: str = "cobblestone") -> Any:
+    """A module of `cryptography` that only sealing needs.
+
+    Raises:
+        ConfigError: the installed release lacks it.
+    """
+    try:
+        return importlib.import_module(f"cryptography.{module}")
+    except ImportError:
+        raise ConfigError(
+            "sealed assets need a newer `cryptography`: pip install 'cryptography>=50'"
+        ) from None
+
+
+def _suite() -> Any:
+    hpke = ciphers("hazmat.primitives.hpke")
+    return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+
+
+def wrap(keys: Keys, recipient: bytes) -> bytes:
+    """Encrypt keys for the process that has the private half of a public key.
+
+    Raises:
+        ConfigError: as `ciphers`, or the key is not usable.
+    """
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
+
+    try:
+        public = X25519PublicKey.from_public_bytes(recipient)
+        return bytes(_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_INFO))
+    except ValueError:
+        raise ConfigError("the recipient is not a usable X25519 key") from None
+
+
+class Unwrapper:
+    """A fresh private key, which never leaves its process. Raises: ConfigError: as `ciphers`."""
+
+    def __init__(self) -> None:
+        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+        ciphers()
+        self._private = X25519PrivateKey.generate()
+        self.public = self._private.public_key().public_bytes_raw()
+
+    def unwrap(self, wrapped: bytes) -> Keys:
+        """Raises: ConfigError: the keys were wrapped for another process, or were changed."""
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            return dict(
+                msgspec.msgpack.decode(_suite().decrypt(wrapped, self._private, info=_INFO), type=_Pairs)
+            )
+        except (InvalidTag, ValueError, msgspec.DecodeError):
+            raise ConfigError("the keys that the writer has sent cannot be unwrapped") from None

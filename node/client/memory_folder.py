@@ -1,0 +1,39 @@
+"""The folder in memory, for plaintext of sealed assets that other programs have to open as files."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+from typing import Final
+
+from comity.protocol.errors import ConfigError
+
+MEMORY_VARIABLE: Final = "COMITY_MEMORY_DIR"
+"""Environment variable: a folder in memory for the plaintext of sealed assets. The default is `/dev/shm`."""
+_PRIVATE: Final = 0o700
+
+
+def memory_folder(*, make: bool = True) -> Path:
+    """This user's folder in memory.
+
+    Args:
+        make: whether it is made if it is missing. Otherwise the path may not exist.
+
+    Raises:
+        ConfigError: it cannot be made, or others could enter it.
+    """
+    folder = Path(os.environ.get(MEMORY_VARIABLE) or "/dev/shm", f"comity-{os.geteuid()}")  # noqa: S108  checked below
+    remedy = f"set {MEMORY_VARIABLE} to a folder of a file system in memory"
+    if not make and not os.path.lexists(folder):
+        return folder
+    try:
+        folder.mkdir(_PRIVATE, exist_ok=True)
+        found = folder.lstat()
+    except OSError as exc:
+        raise ConfigError(
+            f"sealed data need a folder in memory, and {folder} fails ({exc.strerror}): {remedy}"
+        ) from exc
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+        raise ConfigError(f"{folder} is not a folder of this user alone: delete it, or {remedy}")
+    return folder

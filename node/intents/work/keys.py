@@ -1,0 +1,318 @@
+"""Gives the keys of this organization's sealed versions, and prepares the requests for those of partners.
+
+A key leaves only after its record is on disk. For an output, that record is its start.
+
+Spec: docs/spec/sealing.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import msgspec
+import structlog
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.signing import verify_signature
+from comity.attestation.judgement.claims import permitted_classes
+from comity.attestation.machines.gathering import authorities, within
+from comity.node.client.forms import StartAnswer, StartForm
+from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
+from comity.node.core.core import Core
+from comity.node.core.crossed import together
+from comity.node.facts.answers import PERMITTED
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.results import Made
+from comity.node.facts.sealing import (
+    has_lapsed,
+    inputs_permitted,
+    require_attested,
+    require_in_force,
+    require_readable,
+    sealed_outputs,
+)
+from comity.node.facts.versions import held_version
+from comity.node.home import data_keys
+from comity.node.home.home import Home
+from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret_named
+from comity.node.intents.deciding import decisions
+from comity.node.intents.work import starts
+from comity.protocol.errors import ConfigError
+from comity.protocol.execution import Ask, Intent, Permit, ShareRelease
+from comity.protocol.frames import AskKeysFrame, KeysFrame, ProblemFrame
+from comity.protocol.limits import KEYS_MAX
+from comity.protocol.sealing import (
+    SECRET_ID_BYTES,
+    Heading,
+    keys_subject,
+    recipient_statement,
+    salt_of,
+    secret_id,
+)
+from comity.protocol.verified import VerifiedRecord, only
+
+_REQUEST_BYTES: Final = 64 * KEYS_MAX
+"""Room in a frame for the ids of the versions, and the signatures."""
+
+log = structlog.get_logger("comity.node")
+
+
+@contextmanager
+def _sealing() -> Generator[None]:
+    """Raises: Refused: `sealing_unready`: a secret is missing, or the library is too old."""
+    try:
+        yield
+    except ConfigError as exc:
+        raise Refused("sealing_unready", str(exc)) from exc
+
+
+# Outputs
+
+
+def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAnswer:
+    """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
+
+    Raises:
+        Refused: as `starts.start`; `store_not_sealing`, `sealing_unready`, `key_refused`. Nothing is begun then.
+    """
+    asset = asset_id(core, form.asset)
+    sealed = [
+        each
+        for holder, intent, permit in _permits(core, id_in_form(form.intent, "intent"))
+        for each in sealed_outputs(holder, intent.body, permit.body)
+        if each.group.asset == asset
+    ]
+    if not sealed:
+        return starts.start(core, form, since)
+    if (recipient := form.recipient) is None:
+        raise Refused(
+            "store_not_sealing",
+            f"policy seals {named_here(core, asset)}, and this step would write it in clear",
+            hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a release that knows sealing",
+        )
+    require_attested(sealed, recipient)
+    with _sealing():
+        secret = sealing_secret(home)
+        wrap({}, recipient.key)
+
+    def with_key(started: StartAnswer, partition: str) -> StartAnswer:
+        heading = Heading(
+            asset, secret_id(secret) + salt_of(bytes.fromhex(started.start), partition), partition
+        )
+        return replace(started, key=wrap({heading: heading.key(secret)}, recipient.key))
+
+    answer = starts.start(core, form, since)
+    return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
+
+
+def _permits(
+    core: Core, intent: bytes
+) -> Iterator[tuple[Core, VerifiedRecord[Intent], VerifiedRecord[Permit]]]:
+    """The permits of a step, each with its coalition and its intent."""
+    for holder, own in together(core, intent):
+        pursuit = holder.requester.pursuit(own)
+        if pursuit is not None and (permit := pursuit.standing_permit) is not None:
+            yield holder, pursuit.intent, permit
+
+
+# Inputs
+
+
+def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease) -> Keys:
+    """The keys of own versions. Those that its permit has not got before are put on record first.
+
+    The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
+    digest as its salt.
+
+    Args:
+        giving: the record, without its versions.
+
+    Raises:
+        Refused: `sealing_unready`, `store_set_back`, `key_refused`.
+    """
+    core.require_signing()
+    under = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
+    known = {
+        version for each in under if each.member == core.identity.member for version in each.body.versions
+    }
+    keys: Keys = {}
+    new: defaultdict[str, list[bytes]] = defaultdict(list)
+    with _sealing():
+        secrets = all_secrets(home)
+        for made in versions:
+            body = made.body
+            seals = [*filter(None, [body.seal]), *(name + body.content.digest for name in secrets)]
+            for heading in (Heading(body.asset, seal, body.partition) for seal in seals):
+                keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
+            if seals and made.id not in known:
+                new[body.asset].append(made.id)
+    records = [
+        core.identity.author.write(
+            "share_release",
+            msgspec.structs.replace(giving, versions=tuple(some)),
+            core.clock.now(),
+            subject=(keys_subject(asset), *filter(None, [giving.permit])),
+        )
+        for asset, ids in new.items()
+        for some in _portions(ids)
+    ]
+    # The reader keeps the record too, so that a restored writer gets it back.
+    reader = [each.member for each in core.holdings.get_all([giving.permit], Permit)]
+    if core.publish(records, reader, durable=True).rejected:
+        raise Refused("key_refused", "the giving of the keys cannot be recorded")
+    return keys
+
+
+def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
+    ordered = sorted(ids)
+    return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
+
+
+def _wrapped(keys: Keys, recipient: bytes) -> bytes:
+    with _sealing():
+        return wrap(keys, recipient)
+
+
+def _under_permit(
+    core: Core,
+    home: Home,
+    versions: Sequence[Made],
+    intent: VerifiedRecord[Intent],
+    permit: bytes,
+    recipient: bytes,
+) -> bytes:
+    for made in versions:
+        require_readable(core, made, intent.member)
+    _wrapped({}, recipient)
+    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit)
+    return _wrapped(give(core, home, versions, giving), recipient)
+
+
+@dataclass(slots=True)
+class Wanted:
+    """The wrapped keys of a step's own inputs, and the requests to other writers, each with its coalition."""
+
+    wrapped: list[bytes] = field(default_factory=list[bytes])
+    requests: list[tuple[Core, str, AskKeysFrame]] = field(
+        default_factory=list[tuple[Core, str, AskKeysFrame]]
+    )
+
+
+def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
+    """Give a permitted step the keys of its own inputs, and sign the requests for the others.
+
+    Raises:
+        Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; or `permit_expired`, and then the
+            members are being asked again.
+    """
+    intent_id, wanted = id_in_form(form.intent, "intent"), Wanted()
+    answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
+    if form.permit not in ("", answer.permit):
+        raise Refused("permit_expired", "the intent is decided anew")
+    if answer.outcome not in PERMITTED:
+        raise Refused("not_permitted", "the intent has no permit")
+    permits, outputs = list(_permits(core, intent_id)), {each.asset for each in answer.outputs}
+    for holder, intent, permit in permits:
+        if has_lapsed(holder, permit):
+            holder.ask_again(intent.id)
+    for each in permits:
+        require_in_force(*each)
+    for holder, intent, permit in permits:
+        classes = [c for c in permitted_classes(intent.body, permit.body.claims) if c.group.asset in outputs]
+        require_attested(classes, form.recipient)
+        by_writer: defaultdict[tuple[Core, str], list[Made]] = defaultdict(list)
+        for keeper, made in inputs_permitted(holder, intent, classes):
+            if made.body.asset in assets:
+                by_writer[keeper, made.member].append(made)
+        for (keeper, writer), versions in by_writer.items():
+            if writer == core.identity.member:
+                wanted.wrapped.append(
+                    _under_permit(keeper, home, versions, intent, permit.id, form.recipient.key)
+                )
+            elif keeper is holder:
+                # A partner's version that has crossed is an input in its own coalition, too.
+                frames = _requests(holder, permit, [each.id for each in versions], form.recipient)
+                wanted.requests += [(holder, writer, frame) for frame in frames]
+    if form.own:
+        data_keys.make_secret(home)
+        heading = Heading(min(outputs), bytes(SECRET_ID_BYTES) + intent_id)
+        key = heading.key(data_keys.derived_key(home, "values between ops"))
+        wanted.wrapped.append(_wrapped({heading: key}, form.recipient.key))
+    return wanted
+
+
+def _requests(
+    core: Core, permit: VerifiedRecord[Permit], versions: Iterable[bytes], recipient: Recipient
+) -> Iterator[AskKeysFrame]:
+    """The requests to one writer. It may not have voted, so they bring the records of the decision."""
+    body, holdings = permit.body, core.holdings
+    relied = (each for ask in holdings.get_all([body.ask], Ask) for each in ask.body.relied)
+    held = [
+        each for i in (permit.id, body.intent, body.ask, *body.votes, *relied) if (each := holdings.get(i))
+    ]
+    above = (each for record in held if record.authority for each in authorities(holdings, record.authority))
+    records = within(
+        FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, {r.id: r.record for r in (*above, *held)}.values()
+    )
+    signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
+    brought = tuple(each.encoded() for each in records)
+    for some in _portions(versions):
+        yield AskKeysFrame(permit.id, tuple(some), recipient.key, signature, recipient.signature, brought)
+
+
+def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
+    """Answer the request of another member's node. Its signatures count, and not the connection."""
+    try:
+        return KeysFrame(_for_partner(core, home, request))
+    except Refused as exc:
+        if exc.code != "sealing_unready":
+            return ProblemFrame(exc.code, exc.message[:255])
+        log.warning("sealing_unready", detail=exc.message)
+        return ProblemFrame(exc.code, "its node cannot make the key. Its log says why")
+
+
+def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
+    permit = core.holdings.get(request.permit, Permit)
+    intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
+    node = core.holdings.directory.find(permit.header) if permit is not None else None
+    if permit is None or intent is None or node is None:
+        raise Refused("key_refused", "the request has no permit")
+    if core.coalitions.part_in(core) != "member":
+        raise Refused("key_refused", "the writer has left this coalition")
+    if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
+        raise Refused("key_refused", "the node that has the permit has not signed the request")
+    require_in_force(core, intent, permit)
+    classes = permitted_classes(intent.body, permit.body.claims)
+    require_attested(classes, Recipient(request.recipient, request.attested))
+    inputs = {made.id: made for _, made in inputs_permitted(core, intent, classes)}
+    versions = [
+        inputs[i] for i in set(request.versions) if i in inputs and inputs[i].member == core.identity.member
+    ]
+    if len(versions) < len(set(request.versions)):
+        raise Refused("key_refused", "the permit does not name such a version of this writer as an input")
+    return _under_permit(core, home, versions, intent, permit.id, request.recipient)
+
+
+def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
+    """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
+
+    Raises:
+        Refused: `not_found`, `key_refused`, `sealing_unready`.
+    """
+    version = id_in_form(form.to_check, "to_check")
+    core = core.coalitions.holder(version, core)
+    made = held_version(core, version)
+    if made.member != core.identity.member:
+        raise Refused(
+            "key_refused", f"a check has no permit, so only {made.member} can check {made.body.asset}"
+        )
+    require_readable(core, made, made.member, ("observation_failed",))
+    _wrapped({}, form.recipient.key)
+    giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
+    return _wrapped(give(core, home, [made], giving), form.recipient.key)

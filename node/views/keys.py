@@ -1,0 +1,51 @@
+"""Everybody who got a key of a sealed asset, by the records of its writer. Functions of the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from comity.node.store.rows import Filed
+from comity.protocol.execution import Actuation, ShareRelease
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import KeyHolder, KeyRole
+
+
+class KeyHolders:
+    """The holders of keys, as the versions of an asset and then the records of its keys are read."""
+
+    def __init__(self, in_period: Callable[[int], bool]) -> None:
+        self._in_period = in_period
+        self._writers: dict[bytes, str] = {}
+        self._rows: dict[tuple[str, str, str], tuple[KeyHolder, set[bytes]]] = {}
+
+    def add_version(self, row: Filed, made: Actuation, who: str) -> None:
+        """Read a version that is asked about. The step that wrote it sealed had its key."""
+        self._writers[row.id] = row.member
+        if made.seal:
+            self._count(who, "write", "", row.at, [row.id])
+
+    def add_giving(self, row: Filed) -> None:
+        """Read a record of keys. Only the writer of a version can know who got its key."""
+        if row.kind == "share_release" and (given := row.read(ShareRelease)) is not None:
+            versions = [each for each in given.versions if self._writers.get(each) == row.member]
+            self._count(given.to or "", given.role, given.worker, row.at, versions)
+
+    def _count(self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]) -> None:
+        if not versions or not self._in_period(at):
+            return
+        new: KeyHolder = {"who": who, "role": role, "worker": worker, "versions": 0, "first": at, "last": at}
+        found, held = self._rows.setdefault((who, role, worker), (new, set()))
+        held.update(versions)
+        found["versions"], found["first"], found["last"] = (
+            len(held),
+            min(found["first"], at),
+            max(found["last"], at),
+        )
+
+    def listed(self) -> list[KeyHolder]:
+        """The holders, the last first."""
+        return sorted(
+            (row for row, _ in self._rows.values()), key=lambda row: (-row["last"], row["who"], row["role"])
+        )

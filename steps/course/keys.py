@@ -1,0 +1,98 @@
+"""The keys that a step gets for its sealed inputs and outputs. They stay in the memory of its process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Final
+
+from comity.node.client import NodeError, StepAnswer, TermForm
+from comity.node.client.key_forms import Keys, KeysForm, Recipient, Unwrapper
+from comity.protocol.errors import ConfigError
+from comity.protocol.sealing import recipient_statement
+from comity.steps.course.errors import ReadRefused, StepDeferred, StepRefused, unanswered
+from comity.steps.node_access.patient_client import PatientClient
+
+PAUSE_S: Final = 1.0
+"""Pause between two requests for keys. A node asks for one intent at most once a second."""
+RENEWALS_MAX: Final = 5
+"""Decisions that are asked for again because a permit has lapsed before the keys came."""
+
+
+@dataclass
+class Keyring:
+    """The keys of one step.
+
+    Attributes:
+        wait_max_s: how long the step waits for a writer.
+        renew: waits for the new decision on an intent whose permit has lapsed.
+    """
+
+    client: PatientClient
+    wait_max_s: float
+    renew: Callable[[], StepAnswer]
+    keys: Keys = field(default_factory=Keys, repr=False)
+
+    @cached_property
+    def _unwrapper(self) -> Unwrapper:
+        try:
+            return Unwrapper()
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("sealing_unready", message=str(exc))]) from exc
+
+    def recipient(self) -> Recipient:
+        """The key for which the node wraps keys. Raises: StepRefused: `cryptography` is too old."""
+        key = self._unwrapper.public
+        return Recipient(key, self.client.vouched(recipient_statement(key)))
+
+    def unwrap(self, wrapped: bytes) -> Keys:
+        """Raises: StepRefused: the keys cannot be unwrapped."""
+        try:
+            return self._unwrapper.unwrap(wrapped)
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("key_refused", message=str(exc))]) from exc
+
+    def fetch(
+        self,
+        assets: Sequence[str] = (),
+        *,
+        under: StepAnswer | None = None,
+        to_check: str = "",
+        own: bool = False,
+    ) -> Keys:
+        """Get the keys that a `KeysForm` names, under the permit of an answer, and keep them. Returns the new ones.
+
+        Raises:
+            StepError: a key is refused, or a writer has not answered in time.
+        """
+        client, what = self.client, f"no key is given for {', '.join(assets) or 'the values between ops'}"
+        intent, permit = (under.intent, under.permit) if under is not None else ("", "")
+        form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit)
+        deadline, renewals, told = client.clock() + self.wait_max_s, 0, ""
+        while True:
+            try:
+                said = client.keys(form)
+            except NodeError as exc:
+                if exc.code != "permit_expired" or (renewals := renewals + 1) > RENEWALS_MAX:
+                    raise unanswered(ReadRefused, what, exc) from exc
+                client.pause(PAUSE_S)
+                form = replace(form, permit=self.renew().permit)
+                continue
+            if not said.waits_for:
+                break
+            writers, left_s = " and ".join(said.waits_for), deadline - client.clock()
+            if left_s <= 0:
+                text = (
+                    f"{what}: only {writers} can give it, and has not answered within {self.wait_max_s:g} s"
+                )
+                raise StepDeferred(text, [TermForm("writer_offline", {"member": writers}, message=text)])
+            if writers != told:
+                client.warn(
+                    f"the step waits {left_s:.0f} s at most for {writers}, for the keys of its sealed inputs"
+                )
+                told = writers
+            client.pause(min(PAUSE_S, left_s))
+        new = {heading: key for each in said.wrapped for heading, key in self.unwrap(each).items()}
+        self.keys |= new
+        return new

@@ -1,0 +1,159 @@
+"""Sealed files: how they are written, told apart without a key, and opened. Plaintext is only ever in memory."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final, TypeAlias
+
+from comity.node.client.key_forms import ciphers
+from comity.protocol.errors import DecodeError
+from comity.protocol.sealing import ENDING, HEADING_BYTES_MAX, MAGIC, Heading, heading_in
+from comity.steps.storage.disk.large_files import (
+    FILE_BYTES_MAX,
+    Hashing,
+    LargeFile,
+    ReadFile,
+    Written,
+    copy_of,
+)
+from comity.steps.storage.port import FileError
+from comity.steps.tables.open_file import OpenFile
+
+PART_BYTES: Final = 262_144
+"""Bytes that are encrypted or decrypted at once. They stay in the processor's cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedFile:
+    """A sealed file. `digest` (hex) and `size` are what it says of its plaintext: only `opened` finds out."""
+
+    path: Path
+    source: OpenFile | bytes = field(repr=False)
+    heading: Heading
+    digest: str
+    size: int
+
+    @property
+    def kept(self) -> bytes | Path:
+        """Its content for another version, still sealed."""
+        return self.source if isinstance(self.source, bytes) else self.path
+
+    @property
+    def content(self) -> bytes | Written:
+        """Its content for a copy, still sealed."""
+        return self.source if isinstance(self.source, bytes) else copy_of(self.source)
+
+    def opened(self, key: bytes) -> ReadFile:
+        """The plaintext, after its last chunk and its digest were verified.
+
+        Raises:
+            FileError: the file is cut or changed, the key is another one, or the plaintext is too large.
+            ConfigError: as `ciphers`.
+        """
+        from cryptography.exceptions import InvalidTag
+
+        require_sealable(self.path, self.size)
+        heading, plain = self.heading.written(), io.BytesIO()
+        decryptor, end = ciphers().Cobblestone256Decryptor(key, heading), _length(self.source) - ENDING.size
+        try:
+            with Hashing(plain) as hashing:
+                for at in range(len(heading), end, PART_BYTES):
+                    hashing.write(decryptor.update(_part(self.source, at, min(PART_BYTES, end - at))))
+                    if hashing.tell() > self.size:
+                        raise _changed(self.path)
+                hashing.write(decryptor.finalize())
+        except (InvalidTag, ValueError):
+            raise _changed(self.path) from None
+        except OSError as exc:
+            raise FileError(f"{self.path} cannot be read: {exc.strerror or exc}") from exc
+        if (hashing.digest, hashing.tell()) != (self.digest, self.size):
+            raise _changed(self.path)
+        return ReadFile(self.path, plain.getvalue(), self.digest)
+
+
+VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
+"""The file of a version, as it was found."""
+
+
+def _changed(path: Path) -> FileError:
+    return FileError(
+        f"{path} is sealed, and was cut or changed. Restore the file, or materialize the asset again"
+    )
+
+
+def require_sealable(path: Path, size: int) -> None:
+    """Raises: FileError: a plaintext of this size could not be opened."""
+    if size > FILE_BYTES_MAX:
+        raise FileError(
+            f"{path} has more than {FILE_BYTES_MAX:,} bytes, and a sealed file is opened in memory: partition the asset"
+        )
+
+
+def _length(source: OpenFile | bytes) -> int:
+    return len(source) if isinstance(source, bytes) else source.size
+
+
+def _part(source: OpenFile | bytes, at: int, size: int) -> bytes:
+    if isinstance(source, bytes):
+        return source[at : at + size]
+    view = source.view()
+    view.seek(at)
+    return view.read(size)
+
+
+def sealed_in(path: Path, source: OpenFile | bytes) -> SealedFile | None:
+    """A file as a sealed one; None if it does not begin like one.
+
+    Raises:
+        FileError: it is cut or changed.
+        OSError: it cannot be read.
+    """
+    first, length = _part(source, 0, HEADING_BYTES_MAX), _length(source)
+    if not first.startswith(MAGIC):
+        return None
+    try:
+        heading = heading_in(first)
+    except DecodeError:
+        raise _changed(path) from None
+    digest, size = ENDING.unpack(_part(source, length - ENDING.size, ENDING.size))
+    if size > length:
+        raise _changed(path)
+    return SealedFile(path, source, heading, digest.hex(), size)
+
+
+def sealed_at(path: Path) -> SealedFile | None:
+    """Open a file if it is sealed. Raises: FileError: as `sealed_in`."""
+    # If it cannot be read, the reader of plain files says why.
+    with contextlib.suppress(OSError):
+        return sealed_in(path, OpenFile(path))
+    return None
+
+
+def sealing(data: bytes, digest: str, heading: Heading, key: bytes) -> Written:
+    """Writes a plaintext with its SHA-256 (hex) as a sealed file."""
+
+    def write(file: BinaryIO) -> None:
+        encryptor, whole = ciphers().Cobblestone256Encryptor(key, heading.written()), memoryview(data)
+        file.write(heading.written())
+        file.writelines(
+            encryptor.update(whole[at : at + PART_BYTES]) for at in range(0, len(whole), PART_BYTES)
+        )
+        file.write(encryptor.finalize())
+        file.write(ENDING.pack(bytes.fromhex(digest), len(data)))
+
+    return write
+
+
+class Plaintext(io.BytesIO):
+    """A file in memory that takes no more than can be opened again."""
+
+    def __init__(self, path: Path, data: bytes = b"") -> None:
+        super().__init__(data)
+        self._path = path
+
+    def write(self, data: object, /) -> int:
+        require_sealable(self._path, self.tell())
+        return super().write(data)  # type: ignore[arg-type]

@@ -1,0 +1,177 @@
+"""The writer's node gives a key only under a permit in force. The tests also ask in the place of a lying partner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+import comity
+from comity.node.client import ActuationForm, NodeError, StartForm
+from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
+from comity.node.facts import sealing
+from comity.node.intents.work import keys
+from comity.protocol.frames import KeysFrame
+from comity.steps.node_access import attesting_client
+from made_tpm import ROOT, MadeTpm
+from scripted import copy
+from sealed_study import RELEASED, SEALED, keys_for, sealed_study, table
+from studies import EAST, NORTH, REFUSED, SOUTH, eventually, on, studies
+
+STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
+
+
+@pytest.fixture
+def here():
+    with studies() as running:
+        yield running
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The requests of partners, each with a function that puts it to the writer again."""
+    seen, answer = [], keys.for_peer
+
+    def for_peer(core, home, request):
+        seen.append((request, lambda changed: answer(core, home, changed)))
+        return answer(core, home, request)
+
+    monkeypatch.setattr(keys, "for_peer", for_peer)
+    return seen
+
+
+def refusal(asked, **changes) -> str:
+    """Why the writer refuses the last request now; empty if it gives the keys."""
+    request, ask = asked[-1]
+    said = ask(msgspec.structs.replace(request, **changes))
+    return "" if isinstance(said, KeysFrame) else f"{said.code}: {said.detail}"
+
+
+def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, asked):
+    study = sealed_study(here)
+    north, institute = study.north, study.institute
+    old, _ = study.release(1), study.release(2)
+    got = keys_for(institute, institute.step("pooled", RELEASED))
+    assert {each.asset for each in got} == {RELEASED}
+    assert refusal(asked) == ""
+    assert len(north.records("study", "share_release")) == 1
+    assert "does not name such a version" in refusal(asked, versions=(bytes.fromhex(old),))
+    assert "has not signed the request" in refusal(asked, recipient=Unwrapper().public)
+    assert "has no permit" in refusal(asked, permit=bytes(32))
+    assert keys_for(institute, institute.step("pooled")) == {}
+    with pytest.raises(NodeError, match=f"only {NORTH} can check"):
+        institute.bridge.keys(KeysForm(Recipient(Unwrapper().public), to_check=asked[0][0].versions[0].hex()))
+
+    # The writer's own step cannot record a version under the seal of another.
+    answer, own = north.step("released"), Unwrapper()
+    started = north.bridge.start(StartForm(answer.intent, "released", recipient=Recipient(own.public)))
+    form = ActuationForm(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
+    for seal, code in ((next(iter(got)).seal, "form_invalid"), (b"", "store_not_sealing")):
+        with pytest.raises(NodeError) as raised:
+            north.bridge.actuate(replace(form, seal=seal))
+        assert raised.value.code == code
+
+    (credential,) = (each for each in institute.reader().credentials() if each["member"] == institute.name)
+    institute.comity("credential", "revoke", credential["credential"])
+    eventually(lambda: north.records("study", "revocation"))
+    assert refusal(asked).startswith("adverse_held")
+
+
+def test_a_wrong_version_a_stricter_rule_and_a_missing_release_end_the_keys(here, asked):
+    study = sealed_study(here)
+    north, institute, both = study.north, study.institute, [study.north, study.institute]
+    version = study.release()
+    assert study.pool().equals(table())
+    north.comity("verification", "publish", version, "--failed")
+    assert refusal(asked)
+
+    study.release(2)
+    permitted = institute.step("pooled", RELEASED)
+    assert keys_for(institute, permitted)
+    here.change("study", both, SEALED, on("pooled", REFUSED))
+    assert refusal(asked).startswith("permit_expired")
+    with pytest.raises(NodeError, match="rules have changed"):
+        keys_for(institute, permitted)
+
+    here.change("study", both, SEALED + f'[[releases]]\ndata_class = "health"\nrecipients = ["{NORTH}"]\n')
+    with pytest.raises(comity.ReadRefused, match=f"{NORTH} gives no key"):
+        study.pool()
+    here.change("study", both, SEALED)
+    assert study.pool().equals(table(2))
+    north.comity(*STANDING)
+    assert refusal(asked).startswith("permit_expired")
+
+
+def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(here, asked, caplog):
+    south, east = here.member(SOUTH), here.member(EAST)
+    study = sealed_study(here, SEALED, "", south, east)
+    north, institute = study.north, study.institute
+    north.comity(*STANDING)
+    study.release()
+    assert study.pool().equals(table())
+    north.stop()
+    with pytest.raises(comity.StepDeferred, match=f"only {NORTH} can give it") as raised:
+        study.pool(wait_max_s=0.5)
+    assert (raised.value.outcome, raised.value.codes) == ("defer", ["writer_offline"])
+    assert f"at most for {NORTH}" in caplog.text
+    # The writer has not voted on this permit.
+    permitted = institute.step("summary", RELEASED)
+    here.start(north)
+    here.until_all(institute, "study")
+    assert keys_for(institute, permitted)
+
+    north.comity("coalition", "dismiss", institute.name, "--out", here.place / "next.toml")
+    for each in (south, east, institute):
+        each.comity("coalition", "sign", here.place / "next.toml")
+    for each in (north, south, east):
+        each.comity("coalition", "join", here.place / "next.toml")
+    eventually(lambda: refusal(asked))
+    with pytest.raises(comity.StepError):
+        study.pool(wait_max_s=0.0)
+
+
+def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, asked, monkeypatch):
+    study = sealed_study(here)
+    names = [f"p{number}" for number in range(12)]
+    with comity.step(
+        outputs=[comity.Asset("released", partition=p) for p in names], **study.of(study.north)
+    ) as step:
+        for number, name in enumerate(names):
+            step.write("released", table(number), partition=name)
+    lapsed, has_lapsed = set(), keys.has_lapsed
+
+    def first_has_lapsed(core, permit):
+        lapsed.update(() if lapsed else [permit.id])
+        return permit.id in lapsed or has_lapsed(core, permit)
+
+    for module in (keys, sealing):
+        monkeypatch.setattr(module, "has_lapsed", first_has_lapsed)
+    inputs = [comity.Asset(RELEASED, partition=each) for each in names]
+    with comity.step(inputs=inputs, outputs=["pooled"], **study.of(study.institute)) as step:
+        assert len(step.read(RELEASED)) == 3 * len(names)
+    assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
+
+
+def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monkeypatch):
+    rule = on("pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
+    study = sealed_study(here, SEALED, rule)
+    institute, tpm, root = study.institute, MadeTpm(), here.place / "root.crt"
+    study.release()
+    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
+    root.write_bytes(ROOT.certificate)
+    institute.comity("reference", "publish", "--type", "tpm2", "--root", root)
+    institute.comity("reference", "endorse", "--type", "tpm2", root)
+    monkeypatch.setattr("comity.steps.course.asking.FIRST_WAIT_S", 0.5)
+    with pytest.raises(comity.StepDeferred) as raised:
+        study.pool(wait_max_s=0.0)
+    institute.comity("reference", "publish", "--from-intent", raised.value.intent)
+    eventually(lambda: len(study.north.records("study", "reference_values")) == 2)
+
+    step = copy(RELEASED, "pooled", **study.of(institute))
+    assert institute.version("pooled")["governance"]["tier"] == 2
+    assert refusal(asked) == ""
+    assert "only the process that was attested" in refusal(asked, attested=bytes(64))
+    with pytest.raises(NodeError, match="only the process that was attested"):
+        keys_for(institute, institute.bridge.step(step.intent))
