@@ -133,6 +133,10 @@ class Clinic(RuleBasedStateMachine):
                     self.operations.do("approve_results")
                 self.operations.do("report")
                 self.operations.do("end")
+                if STUDY in self.operations.at.coalitions:
+                    # The other operations read the stores without Comity.
+                    self.operations.do("settle")
+                    self.operations.do("seal")
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
@@ -155,4 +159,5 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert not findings, told(findings)
     assert done.total() > 10
     assert done["end"]
+    assert done["seal"] == coalitions - 1 or thorough
     assert coalitions > 1 or all(done[f"make {name}"] for kind, name in IN_ENGINES if kind == "make")

@@ -198,7 +198,7 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
     """Publish credentials, the owners' consents, and what the owners release."""
     cast, story = stage.cast, stage.story
     with story.phase("authority", "Credentials, consents, and what the clinics release"):
-        automations = [pool.submit(_issue_automation, stage, each) for each in cast.workers]
+        automations = [pool.submit(issue_automation, stage, each) for each in cast.workers]
         make_officers_key(stage, cast.officer, stage.browser)
         people = [
             *(pool.submit(issue, stage, each, "--class", "data-steward",
@@ -277,10 +277,10 @@ def found_further(
     for each in (drafter, *others):
         copy = each.account.file(each.place / file.name, file.read_bytes())
         stage.comity(each, "coalition", "join", copy, "--home", each.home)
-    _issue_automation(stage, drafter, name)
+    issue_automation(stage, drafter, name)
 
 
-def _issue_automation(stage: Stage, organization: Organization, coalition: str = STUDY) -> None:
+def issue_automation(stage: Stage, organization: Organization, coalition: str = STUDY) -> None:
     """A credential for runs that nobody asked for. It belongs to the node's own key."""
     stage.comity(
         organization,

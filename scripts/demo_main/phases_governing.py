@@ -76,8 +76,7 @@ def dismiss(stage: Stage) -> None:
         others = (cast.north, cast.institute)
         words = ("coalition", "dismiss", cast.board.member)
         epoch = _change(stage, cast.south, others, "partner_silent", *words)
-        # Nobody starts its node again.
-        del stage.nodes[cast.board.name]
+        stage.dismissed = stage.nodes.pop(cast.board.name)
         status = stage.node(cast.institute).client().status()
         members = {row["member"] for row in status["members"]}
         run = stage.make("make_enrolment")

@@ -39,6 +39,7 @@ class Stage:
         outcomes: the actuation of the newest `outcomes`, which the officer approves.
         survival: the actuation of `survival`.
         revocation: the record that revokes the agent's credential.
+        dismissed: the stopped node of the member that was dismissed.
         held: the intent for which no quorum was in reach.
         drawn: the drawing of the pictures, which runs in parallel to the phases.
         import_dagster_cpu_s: what importing Dagster costs here, in CPU seconds.
@@ -66,6 +67,7 @@ class Stage:
     outcomes: str = ""
     survival: str = ""
     revocation: str = ""
+    dismissed: Node | None = None
     held: str = ""
     drawn: Future[None] = field(default_factory=Future[None])
     import_dagster_cpu_s: float = 0.0

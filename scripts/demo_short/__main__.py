@@ -23,6 +23,7 @@ from comity.node.dev.founding import free_ports
 from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
 from comity.node.dev.processes import Child, end_processes, environment, require_ready, start_process
 from comity.protocol.errors import ComityError
+from comity.protocol.sealing import MAGIC
 
 HERE: Final = Path(__file__).parent
 PROGRAMS: Final = Path(sys.executable).parent
@@ -144,6 +145,8 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
     automation = "automation/dagster --kind automation --node-key --class data-steward"
     each_runs(dict.fromkeys((clinic, institute), f"{issue} {automation}"))
     clinic.run(f"{issue} {automation} --coalition own")
+    # The backup makes the secret under which the clinic seals.
+    clinic.run("comity node backup clinic.backup")
     officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
     clinic.run(f"{issue} {officer} --action approve --asset '*/survival' --out officer --publish")
 
@@ -155,8 +158,12 @@ def release(clinic: Organization, institute: Organization) -> None:
         "defs = govern(defs)",
     )
     clinic.run(f"{MAKE} '*'")
-    columns = read_table(clinic.path / "../shared/clinic.example/released.parquet").column_names
-    require(columns == ["sex", "days"], f"the institute gets sex and days alone, and not {columns}")
+    copy = (clinic.path / "../shared/clinic.example/released.parquet").read_bytes()
+    require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the copy for the institute is ciphertext")
+    say(
+        'The policy has the line `sealed = ["released"]`, so the shared copy is ciphertext:',
+        f"{copy[: len(MAGIC)]!r} ...",
+    )
     alone = clinic.ask("comity why patients --coalition own", "decided: execute")
     stored = b"".join(file.read_bytes() for file in institute.path.glob("node/store*"))
     require(b"/released" in stored and b"/patients" not in stored, "the institute has no record of patients")
@@ -182,6 +189,10 @@ def estimate(clinic: Organization, institute: Organization) -> None:
     rows = read_table(institute.path / "data/survival.parquet").to_pylist()
     require(rows == [{"sex": "f", "days": 883}, {"sex": "m", "days": 306}], f"survival is right: {rows}")
     say("The clinic's officer approves with a key of their own. The same step goes on, and makes:", f"{rows}")
+    seen = (institute.path / "columns.txt").read_text()
+    require(seen == "sex days", f"the institute gets sex and days alone, and not {seen}")
+    keys = clinic.ask("comity uses released", "institute.example/automation/dagster got the keys")
+    say("The step has opened the copy with a key from the clinic's node. That is on record:", keys)
 
 
 def tell(place: Path) -> None:

@@ -1,5 +1,7 @@
 """The institute's Dagster project. It reads what the clinic has released, and estimates survival from it."""
 
+from pathlib import Path
+
 import dagster as dg
 import pandas as pd
 
@@ -8,6 +10,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 
 @dg.asset(ins={"released": dg.AssetIn(["clinic.example", "released"])})
 def survival(released: pd.DataFrame) -> pd.DataFrame:
+    Path("columns.txt").write_text(" ".join(released.columns))
     return released.groupby("sex", as_index=False)["days"].median()
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import io
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final, TypeAlias
+from typing import Any, BinaryIO, Final, TypeAlias
 
 from comity.node.client.key_forms import ciphers
 from comity.protocol.errors import DecodeError
@@ -53,25 +54,35 @@ class SealedFile:
             FileError: the file is cut or changed, the key is another one, or the plaintext is too large.
             ConfigError: as `ciphers`.
         """
-        from cryptography.exceptions import InvalidTag
-
         require_sealable(self.path, self.size)
-        heading, plain = self.heading.written(), io.BytesIO()
-        decryptor, end = ciphers().Cobblestone256Decryptor(key, heading), _length(self.source) - ENDING.size
-        try:
-            with Hashing(plain) as hashing:
-                for at in range(len(heading), end, PART_BYTES):
-                    hashing.write(decryptor.update(_part(self.source, at, min(PART_BYTES, end - at))))
-                    if hashing.tell() > self.size:
-                        raise _changed(self.path)
-                hashing.write(decryptor.finalize())
-        except (InvalidTag, ValueError):
-            raise _changed(self.path) from None
-        except OSError as exc:
-            raise FileError(f"{self.path} cannot be read: {exc.strerror or exc}") from exc
-        if (hashing.digest, hashing.tell()) != (self.digest, self.size):
+        heading, end = self.heading.written(), _length(self.source) - ENDING.size
+        parts = (
+            _part(self.source, at, min(PART_BYTES, end - at)) for at in range(len(heading), end, PART_BYTES)
+        )
+        plain = decrypted(self.path, parts, key, heading, self.size)
+        if (plain.digest, plain.size) != (self.digest, self.size):
             raise _changed(self.path)
-        return ReadFile(self.path, plain.getvalue(), self.digest)
+        return plain
+
+
+def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size_max: int) -> ReadFile:
+    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`."""
+    from cryptography.exceptions import InvalidTag
+
+    plain = io.BytesIO()
+    try:
+        decryptor = ciphers().Cobblestone256Decryptor(key, context)
+        with Hashing(plain) as hashing:
+            for part in parts:
+                hashing.write(decryptor.update(part))
+                if hashing.tell() > size_max:
+                    raise _changed(path)
+            hashing.write(decryptor.finalize())
+    except (InvalidTag, ValueError):
+        raise _changed(path) from None
+    except OSError as exc:
+        raise FileError(f"{path} cannot be read: {exc.strerror or exc}") from exc
+    return ReadFile(path, plain.getvalue(), hashing.digest)
 
 
 VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
@@ -154,6 +165,7 @@ class Plaintext(io.BytesIO):
         super().__init__(data)
         self._path = path
 
-    def write(self, data: object, /) -> int:
+    def write(self, data: Any, /) -> int:
+        written = super().write(data)
         require_sealable(self._path, self.tell())
-        return super().write(data)  # type: ignore[arg-type]
+        return written

@@ -11,7 +11,7 @@ from dataclasses import replace
 from command_line import comity
 from following.deployment import OWN, STUDY, Deployment
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
-from following.stores import WAYS, rows_at, stored, strays
+from following.stores import WAYS, holding, rows_at, stored, strays
 from older_stores import sql
 
 ANSWERED = ("execute", "restrict", "done")
@@ -185,6 +185,43 @@ class Operations:
         run = self.at.materialize("out/arrow", given=self.given)
         oracle.expect("store_without_copies" in run.said, "a store without copies is written", "out/arrow")
         self.done["approve results"] += 1
+
+    def seal(self):
+        """Both policies seal. A new marker goes through all kinds of step, a kill and a restore, and is on no disk."""
+        at, oracle, marker = self.at, self.oracle, "sealedzq"
+        for coalition in at.coalitions:
+            self.change_rules(Rules(pseudonym="name", listed=True, sealed=True), coalition)
+        at.comity("node", "backup", self.place / "institute.backup", member="institute")
+        self.back_up()
+        people = [each | {"note": f"{marker}{each['note']}"} for each in self.given["people"]]
+        self.given |= {"people": people, "batch": 1_000}
+        runs = [
+            at.materialize("withdrawals", "people", "out/files", "out/csv", "out/graph", given=self.given)
+        ]
+        with at.killed(6) as victims:
+            at.execute(1_000, victims)
+        runs += [
+            at.script("script", "people", 1_000),
+            at.execute(1_000),
+            at.materialize("pooled", member="institute"),
+        ]
+        at.json("agent", "resume", "a1")
+        at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
+        said = at.agent.call("query", sql='SELECT note FROM "out/made"')
+        oracle.expect(marker in str(said), "plain work fails", "a query of a sealed table", said)
+        self.restore()
+        self.settle()
+        runs.append(at.materialize("out/from_script", given=self.given))
+        for run in runs:
+            oracle.expect(run.success, "plain work fails", "sealed assets", _why(run.said))
+        refused = at.materialize("out/arrow", given=self.given)
+        oracle.expect("store_not_sealing" in refused.said, "a sealed asset is written in clear", "out/arrow")
+        oracle.expect(
+            not (found := holding(self.place, marker)), "a sealed value is on a disk", "any file", found
+        )
+        at.comity("key", "unseal", self.place / "pooled", member="institute")
+        oracle.expect(holding(self.place / "pooled", marker), "the marker is lost", "the partner's table")
+        self.done["seal"] += 1
 
     # Changing lists, rules and data
 

@@ -38,6 +38,7 @@ class Rules:
         wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
         each_version: whether the partner gets only versions that a person has approved.
         days: the period of the list.
+        sealed: whether the people and all that is made from them are sealed.
     """
 
     email: str = ""
@@ -47,6 +48,7 @@ class Rules:
     wildcard: bool = False
     each_version: bool = False
     days: int = 30
+    sealed: bool = False
 
     def meet(self, other):
         return Rules(

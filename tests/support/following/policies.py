@@ -32,7 +32,8 @@ def write_policy(folder, rules, *, own, number):
     purposes += RELEASE * rules.each_version
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
-    (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{assets}{purposes}')
+    sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed
+    (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{sealed}{assets}{purposes}')
     (folder / "policy.cedar").write_text(PERMITS + "".join(_rules(rules)))
 
 

@@ -94,6 +94,15 @@ def strays(path):
         } - set(WAYS)
 
 
+def holding(place, marker):
+    """The files below a folder that have a marker in their bytes, or in their compressed rows."""
+    files = {path: path.read_bytes() for path in place.rglob("*") if path.is_file()}
+    rows = {path: pq.read_table(path).to_pylist() for path, data in files.items() if data.startswith(b"PAR1")}
+    return [
+        str(path) for path, data in files.items() if marker.encode() in data or marker in str(rows.get(path))
+    ]
+
+
 def rows_at(path, name=""):
     if not path.exists():
         return []

@@ -1,0 +1,119 @@
+"""Measure a step that reads a table and writes it again, sealed and in clear, by turns. Each step is a process.
+
+The floor is the step in clear, plus the bare encryption of one file and decryption of one file.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from benches.figures import figure, lines, machine
+from comity.node.client.key_forms import ciphers
+from organizations import Organization, founded_organizations
+from studies import BASE, policy
+
+STEP = """
+import json, resource, sys, time, comity, numpy, pyarrow
+home, store, kind, megabytes, partitions = *sys.argv[1:4], int(sys.argv[4]), int(sys.argv[5])
+keys = [f"p{each}" for each in range(partitions)] or [""]
+source, result = [comity.Asset(f"{kind}/source{megabytes}", partition=each) for each in keys], f"{kind}/result"
+options = {"home": home, "store": store, "purpose": "study", "code_root": store}
+if sys.argv[6] == "fill":
+    numbers = numpy.random.default_rng(1).integers(0, 2**63, (4, max(1, megabytes * 1_000_000 // 33)))
+    with comity.step(outputs=source, **options) as step:
+        for each in source:
+            step.write(each.name, pyarrow.table(dict(zip("abcd", numbers))), partition=each.partition)
+else:
+    began = time.perf_counter()
+    with comity.step(inputs=source, outputs=[result], **options) as step:
+        step.write(result, step.read(source[0].name, pyarrow.Table))
+    print(json.dumps([time.perf_counter() - began, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024]))
+"""
+KINDS = ("sealed", "clear")
+
+
+def found_own(member: Organization) -> None:
+    """Give a member a coalition of one that seals the assets below `sealed`."""
+    site = member.home.parent / "site"
+    (site / "policy.toml").write_text(
+        'sealed = ["secret"]\n' + policy({"*/sealed/**": "secret", "*/clear/**": "open"})
+    )
+    (site / "policy.cedar").write_text(BASE)
+    files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "own")
+    member.comity("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
+    member.comity("coalition", "join", site / "own")
+    member.comity("node", "status", "--until", "all", "--coalition", "own")
+    automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
+    member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
+    member.comity("node", "backup", site / "backup")
+
+
+def bare_s(file: Path) -> float:
+    """Seconds to encrypt as many bytes as a file has, and to decrypt them, in parts that are thrown away."""
+    key, part, library = os.urandom(32), os.urandom(262_144), ciphers()
+    encryptor, decryptor = (
+        library.Cobblestone256Encryptor(key, b""),
+        library.Cobblestone256Decryptor(key, b""),
+    )
+    began = time.perf_counter()
+    for _ in range(file.stat().st_size // len(part)):
+        decryptor.update(encryptor.update(part))
+    return time.perf_counter() - began
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench sealed", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="only the JSON line")
+    parser.add_argument("--rounds", type=int, default=7, help="how often each is measured, by turns")
+    parser.add_argument("--megabytes", type=int, default=100, help="the size of each file")
+    parser.add_argument("--partitions", type=int, default=0, help="partitions of the input")
+    options = parser.parse_args()
+    load, taken = os.getloadavg()[0], dict[str, list[float]]()
+    with founded_organizations() as members:
+        own, *partners = members.values()
+        found_own(own)
+        for each in partners:
+            each.kill()
+        store = own.home.parent / "store"
+        store.mkdir()
+        (store / "step.py").write_text(STEP)
+
+        def run(kind: str, work: str) -> str:
+            words = (store / "step.py", own.home, store, kind, options.megabytes, options.partitions, work)
+            return subprocess.run(
+                [sys.executable, *map(str, words)], check=True, stdout=subprocess.PIPE, text=True
+            ).stdout
+
+        for kind in KINDS:
+            run(kind, "fill")
+        for _ in range(options.rounds):
+            for kind in KINDS:
+                began = time.perf_counter()
+                step_s, memory = json.loads(run(kind, "copy"))
+                measured = {"process": time.perf_counter() - began, "step": step_s, "memory": memory}
+                for name, value in measured.items():
+                    taken.setdefault(f"{name}_{kind}", []).append(value)
+            taken.setdefault("bare", []).append(bare_s(store / "clear/result.parquet"))
+    middle = {name: statistics.median(values) for name, values in taken.items()}
+    figures = [
+        figure("process", middle["process_sealed"], "s", middle["process_clear"]),
+        figure("step", middle["step_sealed"], "s", middle["step_clear"]),
+        figure("step_and_bare", middle["step_sealed"], "s", middle["step_clear"] + middle["bare"]),
+        figure("memory", middle["memory_sealed"], "MB", middle["memory_clear"]),
+    ]
+    if not options.json:
+        print(lines(figures))
+    print(
+        json.dumps({"bench": "sealed", "machine": machine(load, options.rounds, taken), "figures": figures})
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,105 @@
+"""The format of sealed files: public vectors, its frame, and files that were changed in any way."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import io
+import json
+import os
+import zlib
+from pathlib import Path
+from random import Random
+
+import msgpack
+import pytest
+
+from comity.protocol.sealing import MAGIC, Heading, salt_of, secret_id
+from comity.steps.storage.disk import sealed_files
+from comity.steps.storage.disk.sealed_files import PART_BYTES, decrypted, sealed_in, sealing
+from comity.steps.storage.port import FileError
+
+STORED = (
+    "Y29taXR5IHNlYWxlZCAxCgBcg6Vhc3NldLZub3J0aC5leGFtcGxlL3JlbGVhc2VkqXBhcnRpdGlvbqQyMDI2pHNlYWzEKOxb0F87"
+    "7HW/gANsE0BplHzzm1yzV/zgrEUH4XspphZ8a3TcSAjEZrA9u9q5UTjLCllD3nhJ8JjaiSZcGrrqvrrSGhAZ8m2QEVNsfwM85UXA"
+    "/50cfohVPh5g5p28VsZA8kxaqyJ3ReGlKmhqwY4SF/dOXDW2vFHp5l154ckLpUSrLq4QRMzfjBr3pVm6N1y6Qnb32Z4AAAAAAAAA"
+    "BA=="
+)
+SECRET, PATH = bytes(range(32)), Path("file")
+HEADING = Heading("north.example/released", secret_id(SECRET) + salt_of(bytes(32), "2026"), "2026")
+KEY = HEADING.key(SECRET)
+
+
+def sealed(data: bytes) -> bytes:
+    file = io.BytesIO()
+    sealing(data, hashlib.sha256(data).hexdigest(), HEADING, KEY)(file)
+    return file.getvalue()
+
+
+def test_wycheproof_agrees_on_chunked_encryption():
+    if not (named := os.environ.get("COMITY_SEALING_VECTORS")):
+        pytest.skip("COMITY_SEALING_VECTORS names no file")
+    suite = json.loads(Path(named).read_text())
+    cases = [case for group in suite["testGroups"] for case in group["tests"]]
+    assert len(cases) == suite["numberOfTests"] > 0
+    for case in cases:
+        data, key, context = (
+            zlib.decompress(bytes.fromhex(case["ct"])),
+            bytes.fromhex(case["key"]),
+            bytes.fromhex(case["ctx"]),
+        )
+        if case["result"] == "valid":
+            assert (
+                hashlib.sha512(decrypted(PATH, [data], key, context, len(data)).data).hexdigest()
+                == case["msgSha512"]
+            )
+        else:
+            with pytest.raises(FileError):
+                decrypted(PATH, [data], key, context, len(data))
+
+
+def test_a_stored_file_still_opens():
+    assert sealed_in(PATH, base64.b64decode(STORED)).opened(KEY).data == b"rows"
+
+
+def test_the_key_of_a_heading_never_changes():
+    """Computed again from docs/spec/sealing.md. With another key, no stored file would open."""
+    salt = hashlib.sha256(
+        msgpack.packb({"domain": "comity seal v1", "partition": "2026", "start": bytes(32)})
+    )
+    seal = hashlib.sha256(b"comity sealing secret" + SECRET).digest()[:8] + salt.digest()
+    body = msgpack.packb({"asset": "north.example/released", "partition": "2026", "seal": seal})
+    first = b"comity sealed 1\n" + len(body).to_bytes(2) + body
+    assert hmac.digest(SECRET, first, "sha256") == KEY
+    assert sealed(b"rows").startswith(first)
+    assert sealed(b"rows").endswith(hashlib.sha256(b"rows").digest() + (4).to_bytes(8))
+
+
+@pytest.mark.parametrize("size", [0, 1, 16_384, PART_BYTES, PART_BYTES + 1])
+def test_a_file_opens_as_it_was_written(size):
+    data = Random(size).randbytes(size)
+    assert sealed_in(PATH, sealed(data)).opened(KEY).data == data
+
+
+def test_no_changed_file_opens():
+    whole, random = sealed(b"rows" * 8), Random(1)
+    changed = [whole[:end] for end in range(len(MAGIC), len(whole))] + [
+        whole + b"\0",
+        whole[:-40] + b"x" + whole[-40:],
+    ]
+    places = range(len(MAGIC), len(whole))
+    changed += [whole[:at] + bytes([whole[at] ^ random.randrange(1, 256)]) + whole[at + 1 :] for at in places]
+    changed += [MAGIC + random.randbytes(random.randrange(200)) for _ in range(500)]
+    for each in changed:
+        with pytest.raises(FileError, match="cut or changed"):
+            sealed_in(PATH, each).opened(KEY)
+
+
+def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):
+    file = sealed_in(PATH, sealed(b"rows"))
+    monkeypatch.setattr(sealed_files, "FILE_BYTES_MAX", 3)
+    with pytest.raises(FileError, match="partition the asset"):
+        file.opened(KEY)
+    with pytest.raises(FileError, match="partition the asset"):
+        sealed_files.Plaintext(PATH).write(b"rows")
