@@ -518,7 +518,7 @@ class ShareRelease(Form, frozen=True):
     salt: Salt
     to: SpiffeId | None = None
     versions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()
-    role: Literal["permit", "check", "look"] = "permit"
+    role: Literal["check", "look"] | None = None
     intent: Digest | None = None
     permit: Digest | None = None
     worker: ShortText = ""

@@ -206,7 +206,7 @@ class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
 class KeysFrame(Form, frozen=True, tag="keys", tag_field="frame"):
     """The keys, which only the holder of the recipient's private key can unwrap."""
 
-    wrapped: bytes
+    wrapped: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)]
 
 
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):

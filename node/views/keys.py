@@ -30,7 +30,7 @@ class KeyHolders:
         """Read a record of keys. Only the writer of a version can know who got its key."""
         if row.kind == "share_release" and (given := row.read(ShareRelease)) is not None:
             versions = [each for each in given.versions if self._writers.get(each) == row.member]
-            self._count(given.to or "", given.role, given.worker, row.at, versions)
+            self._count(given.to or "", given.role or "permit", given.worker, row.at, versions)
 
     def _count(self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]) -> None:
         if not versions or not self._in_period(at):

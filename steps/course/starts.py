@@ -78,12 +78,10 @@ def begin_work(
         some = [each for each in ordered[at : at + STARTED_TOGETHER_MAX + 1] if each.asset == first.asset]
         also = [each.partition for each in some[1:]]
         start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
-        keyring = (
-            sealing[1] if sealing and first.asset in sealing[0] and first.asset in answer.sealed else None
-        )
-        start = replace(
-            start, copies=first.asset in copied_from, recipient=keyring.recipient() if keyring else None
-        )
+        is_sealed = first.asset in answer.sealed
+        keyring = sealing[1] if is_sealed and sealing and first.asset in sealing[0] else None
+        recipient = keyring.recipient() if keyring else None
+        start = replace(start, copies=first.asset in copied_from, recipient=recipient)
         try:
             if values_for != answer.intent:
                 values, values_for = _values_of(client, form, answer, outputs), answer.intent

@@ -12,7 +12,9 @@ from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.facts import sealing
 from comity.node.intents.work import keys
+from comity.protocol.execution import ShareRelease
 from comity.protocol.frames import KeysFrame
+from comity.protocol.sealing import keys_subject
 from comity.steps.node_access import attesting_client
 from made_tpm import ROOT, MadeTpm
 from scripted import copy
@@ -175,3 +177,23 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     assert "only the process that was attested" in refusal(asked, attested=bytes(64))
     with pytest.raises(NodeError, match="only the process that was attested"):
         keys_for(institute, institute.bridge.step(step.intent))
+
+
+def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
+    study, for_step = sealed_study(here), keys.for_step
+    version = bytes.fromhex(study.release())
+    study.pool()
+    before = study.holders()
+    claim = ShareRelease(bytes(32), to=f"spiffe://{NORTH}/person/ada", versions=(version,), role="look")
+
+    def lie(core, *rest):
+        record = core.identity.author.write(
+            "share_release", claim, core.clock.now(), subject=(keys_subject(RELEASED),)
+        )
+        assert not core.publish([record], [NORTH], durable=True).rejected
+        return for_step(core, *rest)
+
+    monkeypatch.setattr(keys, "for_step", lie)
+    study.pool()
+    eventually(lambda: len(study.north.records("study", "share_release")) == 3)
+    assert study.holders() == before

@@ -1,0 +1,143 @@
+"""Sealing together with several coalitions, withdrawals, reports, buckets, workers, previews and rollbacks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import duckdb
+import fsspec
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+
+import comity
+import command_line
+from comity.node.client import NodeError
+from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
+from comity.node.home.config import read_config, write_config
+from comity.node.home.home import Home
+from comity.protocol.sealing import MAGIC
+from ports import free_ports
+from s3_server import bucket, s3_server
+from scripted import copy, files, make
+from sealed_study import CLEAR, MARKER, RELEASED, SEALED, Study, in_clear, keys_for, sealed_study, table
+from studies import IN_STUDY, INSTITUTE, NORTH, eventually, on, policy, studies
+
+WITHDRAWALS = on(
+    "cohort",
+    '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
+)
+
+
+@pytest.fixture
+def here():
+    with studies() as running:
+        yield running
+
+
+def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here):
+    study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+    north, institute, ours = study.north, study.institute, study.of(study.north)
+    here.found("home", [north], 'sealed = ["health"]\n' + policy({"*/**": "health"}), WITHDRAWALS)
+    here.found("study", [north, institute], IN_STUDY)
+    north.comity("node", "backup", study.backup)
+
+    def withdraw(*names):
+        make(comity.Asset("people", subject="name"), pd.DataFrame({"name": ["nobody", *names]}), **ours)
+
+    withdraw()
+    make("cohort", table(), **ours)
+    version = copy("cohort", "released", **ours).versions[0].record
+    assert (study.shared / f"{RELEASED}.parquet").read_bytes().startswith(MAGIC)
+    assert in_clear(here.place) == []
+    assert study.pool().equals(table())
+    assert {role for _, role, _ in study.holders()} == {"write", "permit"}
+    permitted, check = institute.step("pooled", RELEASED), Recipient(Unwrapper().public)
+    assert keys_for(institute, permitted)
+    assert north.bridge.keys(KeysForm(check, to_check=version)).wrapped
+
+    withdraw(MARKER)
+    eventually(lambda: north.bridge.out_of_date("exchange"))
+    with pytest.raises(NodeError):
+        keys_for(institute, permitted)
+    with pytest.raises(NodeError, match="out of date"):
+        north.bridge.keys(KeysForm(check, to_check=version))
+    ours["store"].copy_approved(north.bridge)
+    assert not (study.shared / f"{RELEASED}.parquet").exists()
+    assert len(north.comity("node", "prune", "--out-of-date", north.home / "data", "--yes")["versions"]) == 2
+    assert {Path(name).name for name in files(north.home / "data") if name.endswith("parquet")} == {
+        "people.parquet"
+    }
+
+    for member in (north, institute):
+        report = here.place / f"report-{member.name}"
+        member.comity("audit", "--out", report, "--coalition", "study")
+        command_line.comity("verify", report, "--roots", report / "roots.toml", status=0)
+
+
+def test_a_bucket_is_sealed_in_place_and_read_by_a_partner(here):
+    study = sealed_study(here, CLEAR)
+    with s3_server() as options, pytest.MonkeyPatch.context() as patched:
+        shared = {"exchange": bucket(options, "sealed").address, "exchange_options": options}
+        objects = fsspec.filesystem("s3", use_listings_cache=False, **options)
+        for name, value in (("ACCESS_KEY_ID", "key"), ("SECRET_ACCESS_KEY", "secret")):
+            patched.setenv(f"AWS_{name}", options[value])
+        patched.setenv("AWS_ENDPOINT_URL", options["endpoint_url"])
+
+        def sealed():
+            found = [each for each in objects.find("sealed") if not each.endswith(".comity")]
+            return [objects.cat(each).startswith(MAGIC) for each in found]
+
+        ours = study.of(study.north, **shared)
+        make("released", table(), **ours)
+        assert set(sealed()) == {False}
+        here.change("study", [study.north, study.institute], SEALED)
+        assert study.north.comity("key", "seal", shared["exchange"])["changed"]
+        assert set(sealed()) == {True}
+        assert study.pool(**study.of(study.institute, **shared)).equals(table())
+        make("released", table(2), **ours)
+        assert set(sealed()) == {True}
+        assert study.pool(**study.of(study.institute, **shared)).equals(table(2))
+
+
+def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monkeypatch):
+    study = sealed_study(here)
+    north, ours = study.north, study.of(study.north)
+
+    def read(asset, *kind, **options):
+        with comity.step(inputs=[asset], outputs=["summary"], **ours | options) as step:
+            found = step.read(asset, *kind)
+            return found.df() if isinstance(found, duckdb.DuckDBPyRelation) else found
+
+    versions = [make("patients", table(number), **ours).versions[0].record for number in (1, 2)]
+    north.comity("verification", "publish", versions[1], "--failed")
+    eventually(lambda: north.version("patients")["actuation"] == versions[0])
+    assert read("patients").equals(table(1))
+
+    north.comity("preview", "start", "pr-1", "--class", "steward")
+    with monkeypatch.context() as preview:
+        preview.setenv("COMITY_PREVIEW", "pr-1")
+        copy("patients", "released", **ours)
+        assert read("released").equals(table(1))
+
+    large = pd.DataFrame({"name": MARKER, "days": np.random.default_rng(1).random(2_500_000)})
+    make("drafts/large", large, **ours)
+    assert (north.home / "data/drafts/large.parquet").stat().st_size > 2**24
+    for kind in (pd.DataFrame, pl.DataFrame, pa.Table, duckdb.DuckDBPyRelation):
+        assert len(read("drafts/large", kind)) == len(large)
+
+    file = Home(north.home).config
+    write_config(
+        file, replace(read_config(file), workers_listen=f"127.0.0.1:{free_ports(1)[0]}"), replace=True
+    )
+    here.restart(north)
+    here.until_all(north, "study")
+    issued = north.comity("worker", "issue", "etl", "--asset", "released", "--asset", "summary")
+    for name, value in issued["variables"].items():
+        monkeypatch.setenv(name, value)
+    copy("patients", "released", store=ours["store"])
+    assert read("released", home=None).equals(table(1))
+    assert in_clear(here.place) == []
