@@ -117,7 +117,7 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     eventually(lambda: north.version("patients")["actuation"] == versions[0])
     assert read("patients").equals(table(1))
 
-    north.comity("preview", "start", "pr-1", "--class", "steward")
+    north.comity("preview", "start", "pr-1", "--class", "data-steward")
     with monkeypatch.context() as preview:
         preview.setenv("COMITY_PREVIEW", "pr-1")
         copy("patients", "released", **ours)
