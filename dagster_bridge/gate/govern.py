@@ -235,4 +235,6 @@ def _measured(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | Non
     elif own_device() is None:
         take_over_distributions()
     measure_context(code)
-    return code, calling_files(caller)[-1]
+    entry = calling_files(caller)[-1]
+    # A trial of `comity dev` is governed by Comity's own program, whose files are no project's source.
+    return code, None if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]) else entry
