@@ -138,6 +138,8 @@ def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> b
 
 
 def pytest_sessionfinish() -> None:
-    """Stop the engines that tests have started."""
+    """Stop the engines that tests have started, and collect the garbage once. pytest would do that five times."""
     if "warehouses" in sys.modules:
         sys.modules["warehouses"].stop_all()
+    gc.collect()
+    gc.freeze()

@@ -159,12 +159,12 @@ def test_help_answers_at_once(installation: Installation) -> None:
     if not (ROOT / "node/cli/app.py").exists() and not (ROOT / "node/cli").exists():
         pytest.skip("comity.node.cli is not written yet")
     assert "Usage" in installation.run("comity", "--help")
-    ratios = [
+    ratios = (
         installation.cost("comity", "--help")
         / installation.cost("python", "-c", "import typer.main, typer.rich_utils")
         for _ in range(4)
-    ]
-    assert min(ratios) < HELP_FLOORS_MAX, ratios
+    )
+    assert any(ratio < HELP_FLOORS_MAX for ratio in ratios)
 
 
 def test_a_missing_extra_is_named(installation: Installation) -> None:

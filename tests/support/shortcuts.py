@@ -8,15 +8,18 @@ and they are measured as in the product. Programs that start anew take no shortc
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import nacl.bindings
 
-from comity.steps.evidence import caller, loaded_files, measurement
+from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
+_LAST = "_before_the_tests"
 
 
 def take_shortcuts() -> None:
@@ -29,12 +32,23 @@ def take_shortcuts() -> None:
 
 
 def _pass_over_loaded_modules() -> None:
-    module_files, is_installed = measurement.module_files, loaded_files.is_installed
-    loaded = module_files()
-    installed = frozenset(filter(is_installed, loaded))
-    without = functools.lru_cache(2)(frozenset.difference)
-    measurement.module_files = lambda: without(module_files(), installed)
-    loaded_files.module_files = lambda: without(module_files(), loaded)
+    loaded, is_installed = measurement.module_files(), loaded_files.is_installed
+    own = frozenset(itertools.filterfalse(is_installed, loaded))
+    own_names = [each for each in caller._loaded_names() if str(each.get("__file__")) in own]
+    # The table of modules keeps their order, so all that are loaded later follow this one.
+    last = sys.modules[_LAST] = ModuleType(_LAST)
+    with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
+
+    def later_names() -> list[dict[str, object]]:
+        later = itertools.takewhile(lambda each: each is not last, reversed(sys.modules.copy().values()))
+        return [object.__getattribute__(m, "__dict__") for m in later if issubclass(type(m), ModuleType)]
+
+    def later_files() -> frozenset[str]:
+        return frozenset(file for each in later_names() if isinstance(file := each.get("__file__"), str))
+
+    measurement.module_files = sources.module_files = lambda: with_own(later_files())
+    loaded_files.module_files = lambda: without(later_files(), loaded)
+    caller._loaded_names = lambda: own_names + later_names()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
 
 

@@ -156,7 +156,6 @@ def classed(request: PolicyRequest) -> PolicyRequest:
 
 
 @given(st.data())
-@settings(max_examples=120, deadline=None)
 @pytest.mark.slow
 def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
@@ -255,7 +254,6 @@ def test_no_text_makes_the_lint_raise(text: str) -> None:
 
 
 @given(st.data())
-@settings(max_examples=60, deadline=None)
 @pytest.mark.slow
 def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))

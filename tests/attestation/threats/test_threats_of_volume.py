@@ -87,7 +87,9 @@ def permit_body(organization: Any, permit: SignedRecord) -> Any:
     return held.body
 
 
-@pytest.mark.parametrize("columns", [(), COLUMNS])
+@pytest.mark.parametrize(
+    "columns", [pytest.param((), marks=pytest.mark.thorough("the case with columns is larger")), COLUMNS]
+)
 def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
     world = World()
     north = world[NORTH]

@@ -73,6 +73,7 @@ async def take(screen: Screen, album: Album, name: str, **size: Any) -> None:
     assert 5_000 < file.stat().st_size < BYTES_MAX, name
 
 
+@pytest.mark.thorough("test_page.py and test_page_phone.py go through these views")
 async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
     with at.screen(color_scheme="light", **WIDE) as screen:
         async with four(place) as houses:

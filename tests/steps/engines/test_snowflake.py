@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dagster as dg
 import pytest
-from dagster_snowflake import SnowflakeResource
-from fakesnow.instance import FakeSnow
 
 import comity
 from comity.node.client import PermittedOutput
@@ -22,6 +20,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("snowflake"), FAKESNOW_W
 
 
 def test_a_resource_of_dagster_and_a_policy_in_lower_case(monkeypatch):
+    # These imports take seconds, and every worker collects this file.
+    from dagster_snowflake import SnowflakeResource
+    from fakesnow.instance import FakeSnow
+
     account = FakeSnow()
     monkeypatch.setattr("snowflake.connector.connect", account.connect)
     # The session has no schema, and commits only when it is told to.
