@@ -175,7 +175,7 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
             "comity_versions_wrong",
             "This organization's newest versions that are invalidated or tainted. The 200 latest reports of "
             "each kind are examined.",
-            {"state": "`marked` (tainted), `quarantined` or `rolled_back`"},
+            {"state": "`barred` (out of date), `marked` (tainted), `quarantined` or `rolled_back`"},
             trouble="It is above 0. Run `comity why ASSET`.",
         ),
         Metric(

@@ -216,5 +216,5 @@ def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterat
     for asset, made in newest.items():
         for member in governance.epoch.members if made.member == own else ():
             lacks = lacking(core.holdings, governance, made, member, core.clock.now())
-            if member != own and lacks and not lacks.withheld and not lacks.each_version:
+            if member != own and lacks and not (lacks.withheld or lacks.each_version or lacks.out_of_date):
                 yield asset, member, lacks

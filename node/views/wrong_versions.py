@@ -19,7 +19,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.store.head_names import filed_as
 from comity.node.views.version_reports import said_of
-from comity.protocol.execution import Actuation, Intent, Observation
+from comity.protocol.execution import Actuation, Intent, Observation, Verification
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 from comity.protocol.ways import APART
 
@@ -33,9 +33,8 @@ if TYPE_CHECKING:
 
 Made: TypeAlias = VerifiedRecord[Actuation]
 
-STATES: Final[tuple[WrongState, ...]] = ("marked", "quarantined", "rolled_back")
-"""The states of a version that is wrong, or whose input is. `barred` is not among them: then only a report speaks
-against the version, and its writer has not taken it back."""
+STATES: Final[tuple[WrongState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
+"""The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
 LOOKED_AT_MAX: Final = 200
 """The number of newest reports of each kind to look at. Each takes some milliseconds of the worker's thread."""
 
@@ -54,7 +53,7 @@ class WrongVersion:
 
 
 def own_wrong(core: Core) -> list[WrongVersion]:
-    """This organization's versions that were taken back, then those that were marked, the newest first."""
+    """The own versions that were taken back, then those that are marked or out of date, the newest first."""
     held, member = core.holdings, core.identity.member
     back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
     found: dict[bytes, WrongVersion] = {}
@@ -63,15 +62,17 @@ def own_wrong(core: Core) -> list[WrongVersion]:
         for version in said.header.subject:
             found[version] = WrongVersion(version, state, _is_newest(core, said, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
-    for mark in newest_of_each(marks, LOOKED_AT_MAX):
+    old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
+    for mark in (*newest_of_each(marks, LOOKED_AT_MAX), *newest_of_each(old, LOOKED_AT_MAX)):
         for version in mark.header.subject:
             made = core.holdings.get(version, Actuation) if version not in found else None
             if made is None or made.member != member:
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
             weighed = against(core.holdings, made, core.clock.now())
-            if weighed is not None and weighed.marked:
-                found[version] = WrongVersion(version, "marked", _is_newest(core, made, version))
+            if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
+                state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
+                found[version] = WrongVersion(version, state, _is_newest(core, made, version))
     return list(found.values())
 
 

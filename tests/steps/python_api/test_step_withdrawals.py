@@ -146,7 +146,7 @@ def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(tmp_path, monke
         assert len(holding("north/.results")) == 1
         withdraw(ours, GONE.decode())
         store.copy_approved(north.bridge)
-        assert holding("north/.results") == []
+        assert holding("north/.results") == north.reader().waiting() == []
 
         north.comity("observe", "start", "released")
         make("released", **ours)
