@@ -206,12 +206,13 @@ class Operations:
             at.materialize("pooled", member="institute"),
         ]
         at.json("agent", "resume", "a1")
-        at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
-        said = at.agent.call("query", sql='SELECT note FROM "out/made"')
+        said = at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
+        oracle.expect(said["outcome"] in ANSWERED, "plain work fails", "an agent's sealed table", said)
+        said = at.agent.call("query", sql='SELECT note FROM "out/files"')
         oracle.expect(marker in str(said), "plain work fails", "a query of a sealed table", said)
         self.restore()
         self.settle()
-        runs.append(at.materialize("out/from_script", given=self.given))
+        runs.append(at.materialize("out/files", given=self.given))
         for run in runs:
             oracle.expect(run.success, "plain work fails", "sealed assets", _why(run.said))
         refused = at.materialize("out/arrow", given=self.given)
