@@ -168,10 +168,15 @@ def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: S
     north = alone(here, rule("only_listed"))
     record(north, "people", people="a")
     old = record(north, "released")
+    faulty = record(north, "faulty")
     record(north, "summary", "released")
-    record(north, "appended", "released")
+    record(north, "appended", "released", "faulty")
+    # A mark for another cause is no refusal, and does not stand for this one.
+    north.comity("verification", "publish", faulty, "--failed")
+    eventually(lambda: north.version("appended")["marks"])
+    assert why_not(north, "appended") == []
     record(north, "people", people="")
-    eventually(lambda: why_not(north, "summary"))
+    eventually(lambda: why_not(north, "summary") == why_not(north, "appended") == ["out_of_date"])
     (report,) = (row["record"] for row in north.reader().said_of_version(old)["said"] if row["counts"])
     record(north, "people", people="a")
     north.comity("verification", "withdraw", report)
