@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import http.server
 import json
+import socket
 import socketserver
 import tempfile
 import threading
@@ -218,11 +219,13 @@ class FakeNode:
         """Answer on the socket."""
         server = _Server(str(self.socket), _Handler)
         server.node = self
-        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
+        thread = threading.Thread(target=server.serve_forever, daemon=True)
         thread.start()
         try:
             yield self
         finally:
+            # This wakes the server, which otherwise looks for its end twice a second.
+            server.socket.shutdown(socket.SHUT_RDWR)
             server.shutdown()
             thread.join()
             server.server_close()

@@ -11,14 +11,17 @@ import functools
 import itertools
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import nacl.bindings
 
 from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
+_TESTS = f"{Path(__file__).resolve().parents[1]}/"
 _LAST = "_before_the_tests"
 
 
@@ -26,6 +29,7 @@ def take_shortcuts() -> None:
     """Call it once, when everything is imported."""
     _pass_over_loaded_modules()
     _read_records_once()
+    _list_own_sources_once()
     # Ed25519 is deterministic, and all nodes of a test check the same records. A failed check is not remembered.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
@@ -50,6 +54,19 @@ def _pass_over_loaded_modules() -> None:
     loaded_files.module_files = lambda: without(later_files(), loaded)
     caller._loaded_names = lambda: own_names + later_names()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
+
+
+def _list_own_sources_once() -> None:
+    """A step in a file of the tests has that file as its source, with all that the file imports."""
+
+    def once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        remembered = functools.cache(read)
+        return lambda path: (remembered if f"{path}/".startswith(_TESTS) else read)(path)
+
+    sources._entries, sources._below = once(sources._entries), once(sources._below)
+    code = caller.Code = once(sources.Code)
+    if bridge := sys.modules.get("comity.dagster_bridge.dagster_facts.source_facts"):
+        bridge.Code = code
 
 
 def _read_records_once() -> None:
