@@ -51,6 +51,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "home",
         "lineage",
         "log",
+        "sealed",
         "values",
     ]
 
