@@ -193,6 +193,7 @@ class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
         signature: of the node that has signed the permit, over the permit's id and `recipient`.
         attested: of the attested context, over `recipient`, from tier 2 on.
         records: the permit, and the records on which it rests.
+        same_bytes: the file of the one version may be that of another version with the same plaintext.
     """
 
     permit: Digest
@@ -201,6 +202,7 @@ class AskKeysFrame(Form, frozen=True, tag="ask_keys", tag_field="frame"):
     signature: _Signature
     attested: _Signature = b""
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+    same_bytes: bool = False
 
 
 class KeysFrame(Form, frozen=True, tag="keys", tag_field="frame"):

@@ -134,9 +134,8 @@ def _job(core: Core, home: Home, made: Made, credential: bytes | None) -> Look:
     ]
     sealed = [each for each in (made, before) if each is not None and is_sealed(core, each)]
     (person,) = core.holdings.get_all([credential], Credential)
-    keys = (
-        give(core, home, sealed, ShareRelease(NO_SALT, to=person.body.subject, role="look")) if sealed else {}
-    )
+    giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
+    keys = give(core, home, sealed, giving, same_bytes=True) if sealed else {}
     old, names = _stored(before) if before is not None else None, next(iter(persons), "")
     return Look(body.asset, body.partition, version, old, classes, grouped_by, names, list(keys.items()))
 

@@ -44,6 +44,8 @@ class KeysForm:
     """Whether the step wants its own key, for values that pass between its processes. It opens no version."""
     permit: str = ""
     """The permit that the step knows. If the intent has another one by now, the step has to read that first."""
+    same_bytes_in: str | None = None
+    """A partition whose file no key has fitted. The step then gets the keys of other files with the same plaintext."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from comity.protocol.execution import Actuation, Ask, Intent, Permit, Vote
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import OwnerPolicy, PublicKey
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.limits import KEYS_MAX
 from comity.protocol.outcome import indices_of
 from comity.protocol.sealing import recipient_statement
 from comity.protocol.verified import VerifiedRecord
@@ -55,6 +56,29 @@ def must_be_sealed(core: Core, made: Made) -> bool:
 def is_sealed(core: Core, made: Made) -> bool:
     """Whether a version was written sealed, or may have been sealed in place."""
     return bool(made.body.seal) or must_be_sealed(core, made)
+
+
+def with_same_bytes(core: Core, made: Made) -> tuple[list[Made], bool]:
+    """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
+
+    A step can record any digest. So an earlier version that has ended is never reached through a later one.
+    """
+    body, slot = made.body, (made.member, made.body.asset, made.body.partition)
+    near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
+    ids = (each for number in near for each in sorted(core.holdings.promoted_in((*slot, number))))
+    same = [
+        each
+        for each in core.holdings.get_all(ids, Actuation)
+        if (each.header.realm, each.body.content.digest) == (made.header.realm, body.content.digest)
+        and each.id != made.id
+    ]
+    ended = [
+        each
+        for each in same
+        if each.body.generation < body.generation
+        and any(lineage_problem(*twin) is not None for twin in _with_twins(core, each))
+    ]
+    return [each for each in same if each not in ended], not ended
 
 
 def sealed_outputs(core: Core, intent: Intent, permit: Permit) -> list[PermittedClass]:

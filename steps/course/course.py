@@ -160,7 +160,11 @@ class Course:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`."""
         found = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
         if found.sealed is not None and self._only_checks:
-            self.keyring.fetch([asset.name], to_check=found.actuation)
+            for wider in (None, partition):
+                if found.sealed[0] in self.keyring.fetch(
+                    [asset.name], to_check=found.actuation, same_bytes_in=wider
+                ):
+                    break
             found = opened(found, self.keyring.keys.get)
         found = opened(found, self.key_of if self.has_permit else None)
         self.reads[asset.name, partition] = found.actuation
@@ -210,6 +214,8 @@ class Course:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
         if heading not in self.keyring.keys:
             self._fetch_keys(heading.asset)
+        if heading not in self.keyring.keys:
+            self.keyring.fetch([heading.asset], under=self.answer, same_bytes_in=heading.partition)
         return self.keyring.keys.get(heading)
 
     def own_key(self) -> tuple[Heading, bytes]:

@@ -60,6 +60,7 @@ class Keyring:
         under: StepAnswer | None = None,
         to_check: str = "",
         own: bool = False,
+        same_bytes_in: str | None = None,
     ) -> Keys:
         """Get the keys that a `KeysForm` names, under the permit of an answer, and keep them. Returns the new ones.
 
@@ -68,7 +69,7 @@ class Keyring:
         """
         client, what = self.client, f"no key is given for {', '.join(assets) or 'the values between ops'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
-        form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit)
+        form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
         deadline, renewals, told = client.clock() + self.wait_max_s, 0, ""
         while True:
             try:

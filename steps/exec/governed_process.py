@@ -212,7 +212,11 @@ class _Process:
         course.sealable.update(each.asset for each in permitted.values())
         near = plan.path(next(iter(plan.outputs.values())).file)
         with contextlib.ExitStack() as folders:
-            folder = cache(lambda is_sealed: folders.enter_context(work_folder(None if is_sealed else near)))
+
+            @cache
+            def folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
+                return folders.enter_context(work_folder(None if is_sealed else near))
+
             variables = self._inputs(folder, course, report)
             places = {
                 name: laid(folder(course.has_sealed), "outputs", name, plan.path(each.file))

@@ -19,7 +19,7 @@ from comity.steps.node_access import attesting_client
 from made_tpm import ROOT, MadeTpm
 from scripted import copy
 from sealed_study import RELEASED, SEALED, keys_for, sealed_study, table
-from studies import EAST, NORTH, REFUSED, SOUTH, eventually, on, studies
+from studies import EAST, INSTITUTE, NORTH, REFUSED, SOUTH, eventually, on, studies
 
 STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
 
@@ -197,3 +197,24 @@ def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
     study.pool()
     eventually(lambda: len(study.north.records("study", "share_release")) == 3)
     assert study.holders() == before
+
+
+def test_files_with_the_same_plaintext_stand_in_unless_their_version_has_ended(here):
+    study = sealed_study(here)
+    north, copied = study.north, study.shared / f"{RELEASED}.parquet"
+    first, old = study.release(), copied.read_bytes()
+    study.release(publish=[])
+    assert study.pool().equals(table())
+    assert (f"{INSTITUTE}/automation/dagster", "permit", 2) in study.holders()
+
+    # The store keeps the file of a version that was rolled back, because its plaintext is the right one.
+    third = study.release()
+    north.comity("verification", "publish", third, "--failed")
+    eventually(lambda: north.version("released")["actuation"] != third)
+    assert copy("released", "summary", **study.of(north)).versions
+
+    north.comity("verification", "publish", first, "--failed")
+    study.release()
+    copied.write_bytes(old)
+    with pytest.raises(comity.ReadRefused, match="no key that this step has got fits it"):
+        study.pool()

@@ -175,7 +175,9 @@ def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
     own = ("--key", officer.key, "--credential", officer.credential)
-    study.release()
+    # The second result has the same plaintext, and outlives the first.
+    first, _ = study.release(), study.release()
+    north.comity("verification", "publish", first, "--failed")
     assert MARKER in north.says("release", "show", "released", *own)
     assert (f"{NORTH}/{officer.name}", "look", 1) in study.holders()
     approval = north.comity("release", "approve", "released", *own, "--yes")

@@ -36,6 +36,7 @@ from comity.node.facts.sealing import (
     require_in_force,
     require_readable,
     sealed_outputs,
+    with_same_bytes,
 )
 from comity.node.facts.versions import held_version
 from comity.node.home import data_keys
@@ -124,7 +125,7 @@ def _permits(
 # Inputs
 
 
-def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease) -> Keys:
+def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease, *, same_bytes: bool) -> Keys:
     """The keys of own versions. Those that its permit has not got before are put on record first.
 
     The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
@@ -132,6 +133,7 @@ def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease)
 
     Args:
         giving: the record, without its versions.
+        same_bytes: also for other files with the same plaintext. Stores and readers tell versions apart by that alone.
 
     Raises:
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
@@ -143,11 +145,18 @@ def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease)
     }
     keys: Keys = {}
     new: defaultdict[str, list[bytes]] = defaultdict(list)
+    files = {made.id: (made, not made.body.seal) for made in versions}
+    for made in versions if same_bytes else ():
+        others, in_place = with_same_bytes(core, made)
+        files |= {each.id: (each, in_place or not each.body.seal) for each in (made, *others)}
     with _sealing():
         secrets = all_secrets(home)
-        for made in versions:
+        for made, in_place in files.values():
             body = made.body
-            seals = [*filter(None, [body.seal]), *(name + body.content.digest for name in secrets)]
+            seals = [
+                *filter(None, [body.seal]),
+                *(name + body.content.digest for name in secrets if in_place),
+            ]
             for heading in (Heading(body.asset, seal, body.partition) for seal in seals):
                 keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
             if seals and made.id not in known:
@@ -186,12 +195,14 @@ def _under_permit(
     intent: VerifiedRecord[Intent],
     permit: bytes,
     recipient: bytes,
+    *,
+    same_bytes: bool,
 ) -> bytes:
     for made in versions:
         require_readable(core, made, intent.member)
     _wrapped({}, recipient)
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit)
-    return _wrapped(give(core, home, versions, giving), recipient)
+    return _wrapped(give(core, home, versions, giving, same_bytes=same_bytes), recipient)
 
 
 @dataclass(slots=True)
@@ -217,6 +228,7 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
         raise Refused("permit_expired", "the intent is decided anew")
     if answer.outcome not in PERMITTED:
         raise Refused("not_permitted", "the intent has no permit")
+    same_bytes = form.same_bytes_in is not None
     permits, outputs = list(_permits(core, intent_id)), {each.asset for each in answer.outputs}
     for holder, intent, permit in permits:
         if has_lapsed(holder, permit):
@@ -228,16 +240,15 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
         require_attested(classes, form.recipient)
         by_writer: defaultdict[tuple[Core, str], list[Made]] = defaultdict(list)
         for keeper, made in inputs_permitted(holder, intent, classes):
-            if made.body.asset in assets:
+            if made.body.asset in assets and form.same_bytes_in in (None, made.body.partition):
                 by_writer[keeper, made.member].append(made)
         for (keeper, writer), versions in by_writer.items():
             if writer == core.identity.member:
-                wanted.wrapped.append(
-                    _under_permit(keeper, home, versions, intent, permit.id, form.recipient.key)
-                )
+                asked = (versions, intent, permit.id, form.recipient.key)
+                wanted.wrapped.append(_under_permit(keeper, home, *asked, same_bytes=same_bytes))
             elif keeper is holder:
                 # A partner's version that has crossed is an input in its own coalition, too.
-                frames = _requests(holder, permit, [each.id for each in versions], form.recipient)
+                frames = _requests(holder, permit, [each.id for each in versions], form)
                 wanted.requests += [(holder, writer, frame) for frame in frames]
     if form.own:
         data_keys.make_secret(home)
@@ -248,10 +259,10 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
 
 
 def _requests(
-    core: Core, permit: VerifiedRecord[Permit], versions: Iterable[bytes], recipient: Recipient
+    core: Core, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
 ) -> Iterator[AskKeysFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
-    body, holdings = permit.body, core.holdings
+    body, holdings, recipient = permit.body, core.holdings, form.recipient
     relied = (each for ask in holdings.get_all([body.ask], Ask) for each in ask.body.relied)
     held = [
         each for i in (permit.id, body.intent, body.ask, *body.votes, *relied) if (each := holdings.get(i))
@@ -262,8 +273,9 @@ def _requests(
     )
     signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
     brought = tuple(each.encoded() for each in records)
+    rest = (recipient.key, signature, recipient.signature, brought, form.same_bytes_in is not None)
     for some in _portions(versions):
-        yield AskKeysFrame(permit.id, tuple(some), recipient.key, signature, recipient.signature, brought)
+        yield AskKeysFrame(permit.id, tuple(some), *rest)
 
 
 def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
@@ -296,7 +308,8 @@ def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
     ]
     if len(versions) < len(set(request.versions)):
         raise Refused("key_refused", "the permit does not name such a version of this writer as an input")
-    return _under_permit(core, home, versions, intent, permit.id, request.recipient)
+    same_bytes = request.same_bytes and len(versions) == 1
+    return _under_permit(core, home, versions, intent, permit.id, request.recipient, same_bytes=same_bytes)
 
 
 def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
@@ -315,4 +328,5 @@ def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
     require_readable(core, made, made.member, ("observation_failed",))
     _wrapped({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
-    return _wrapped(give(core, home, [made], giving), form.recipient.key)
+    given = give(core, home, [made], giving, same_bytes=form.same_bytes_in is not None)
+    return _wrapped(given, form.recipient.key)

@@ -327,6 +327,9 @@ class AssetFolder:
         """
         kept = results_folder(path) / digest
         with _alone_at(path):
+            newest, there = sealed_at(path), sealed_at(kept)
+            if newest and newest.digest == digest and (there is None or there.heading != newest.heading):
+                kept.unlink(missing_ok=True)
             if not kept.exists() and (found := version_with(path, digest)) is not None:
                 self._link(found.path, kept)
                 flush_folder(kept.parent)

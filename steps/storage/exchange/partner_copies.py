@@ -212,7 +212,9 @@ class PartnerCopies:
         if said.old is not None and old is not None:
             old.add(said.old)
         if said.kept is not None:
-            for digest in set(said.kept) - before:
+            # The key of the newest file lasts longest, so a sealed one replaces a result with the same plaintext.
+            newest = sealed_at(self.own)
+            for digest in set(said.kept) - (before - {newest.digest if newest else ""}):
                 self._folder().keep_result(self.own, digest)
             for digest in before.difference(said.kept):
                 with contextlib.suppress(OSError):

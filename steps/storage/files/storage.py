@@ -163,10 +163,17 @@ class FormattedFile:
         return self.opened
 
     def found(self, where: str, sidecar: bytes) -> Found[FormattedFile]:
-        found = Found(self, (file := self.file).digest, file.size, where, sidecar, MEDIA_TYPES[self.form])
+        file = self.file
+        found: Found[FormattedFile] = Found(
+            self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form]
+        )
         if not isinstance(file, SealedFile):
             return found
-        return replace(found, sealed=(file.heading, lambda key: replace(self, opened=file.opened(key))))
+
+        def opened(key: bytes) -> FormattedFile:
+            return replace(self, opened=file.opened(key))
+
+        return replace(found, sealed=(file.heading, opened))
 
 
 @dataclass(frozen=True, slots=True)
