@@ -21,6 +21,7 @@ from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
 from comity.node.intents.runs.holding import withdraw_overtaken
 from comity.node.intents.runs.observing import note_alive
+from comity.node.intents.work.old_versions import MISSING_S, marked_and_missing
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
@@ -51,6 +52,7 @@ class Upkeep:
     service: Service
     transport: RunningTransport
     _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+    _held: set[bytes] = field(default_factory=set[bytes])
 
     def listens(self) -> tuple[str, ...]:
         return self.transport.addresses
@@ -135,13 +137,19 @@ class Upkeep:
         return file
 
     async def follow_periods(self) -> None:
-        """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time."""
+        """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time.
+
+        It also fetches the versions that partners have put out of date, so that `uses` and reports list them.
+        """
+        changed = self.service.governance_changed()
         while True:
-            changed = self.service.governance_changed()
             with trio.move_on_after(FOLLOW_EVERY_S):
                 await changed.wait()
-            if changed.is_set() or self.core is self.core.coalitions.first:
+            has_changed, changed = changed.is_set(), self.service.governance_changed()
+            if has_changed or self.core is self.core.coalitions.first:
                 await end_periods_within(self.service, self.house.home, math.inf)
+            if not self.core.is_alone:
+                await self.service.bring(partial(marked_and_missing, self.core, self._held), MISSING_S)
 
     def _written(self) -> list[int]:
         """When the files were last written that people and commands change while the node runs."""

@@ -184,6 +184,8 @@ def codes_in_code() -> Codes:
     found[NEEDS] |= {"fresh", "code_review"}
     # The bridge gives these codes of the node, too: if a lake table changes while it is loaded, or a kept file is gone.
     found[BRIDGE] -= {"content_changed", "copy_outdated"}
+    # And it refuses to seal for the same reasons as the node.
+    found[BRIDGE] -= {"key_refused", "sealing_unready", "store_not_sealing"}
     return dict(found)
 
 

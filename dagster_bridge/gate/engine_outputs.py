@@ -12,6 +12,7 @@ from comity.dagster_bridge.dagster_facts.returned_values import TELLING
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.engine_tables import place_digest
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.node.client import TermForm
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.table import Query
 from comity.steps.project_stores.enforceable import Held
@@ -39,6 +40,9 @@ def contents_of(
         StepError: the output may not be recorded.
     """
     name, restricted = name_in(context, key), None
+    if step.seals(name):
+        text = f"policy seals {name}, and its engine would hold it in clear: return a data frame"
+        raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], step.answer)
     step.require_own_table(context, key)
     permitted = [step.begun(step.permitted(name, each)).permitted for each in partitions_of(context, key)]
     with refusing(WriteRefused, f"{name} is not recorded", step.answer):

@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
+from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.dagster_facts.stores import copied_from
 from comity.dagster_bridge.gate.check_reports import CheckReports
@@ -236,9 +238,9 @@ class GovernedStep(Course):
             raise StepRefused(str(exc), [cause], self.answer) from exc
 
     def passed_on(self, result: object) -> object:
-        """The part of a result that Dagster may see: no metadata beside those of outputs, if something is withheld."""
+        """The part of a result that Dagster may see: only the metadata of outputs, if data are withheld or sealed."""
         self._held_more = self.withholds or self._holds_more(result)
-        if not self._held_more:
+        if not (self._held_more or self.has_sealed):
             return result
         result, taken = without_metadata(result)
         self.metadata_withheld += taken
@@ -368,15 +370,29 @@ class GovernedStep(Course):
         elif not begins:
             _, key = own[0]
             self.permitted(name_in(context, key), partitions_of(context, key)[0])
+        if self.answer.sealed:
+            elsewhere = self._perhaps_elsewhere(context)
+            self.sealable = {each for each in self.sealable if each.partition("/")[2] not in elsewhere}
         # Under a local node, a folder of the node takes the place of every store.
         self.copied_from |= {each.asset for each in begins if self.tables.is_trial}
         # The ops of a graph are steps with one intent, and may run in separate processes.
         goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
         has_read = any(self.verifies(each.asset) for each in self.form.inputs)
         self.start(begins, has_read=has_read, goes_on=goes_on)
+        if not own and self.has_sealed:
+            # The permit may end before the op does.
+            self.own_key()
         # Old rows are compared with keys and lists, which the node gives at the start.
         kept = [each for each in own if self.dbt is None and each[1] not in in_engines]
         self.lakes = {key: lake_outputs(self, context, name, self.held(context, key)) for name, key in kept}
+
+    def _perhaps_elsewhere(self, context: StepExecutionContext) -> set[str]:
+        """The outputs that declare a place, and whose functions may write there or return a query."""
+        return {
+            asset_spelled(name_in(context, each.key))
+            for each in origins_of(context)
+            if each.kind() in (object, NoneType) and self.data_place(context, each.key) is not None
+        }
 
     def _in_engines(self, context: StepExecutionContext) -> set[dg.AssetKey]:
         """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.

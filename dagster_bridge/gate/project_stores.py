@@ -150,9 +150,9 @@ class ProjectStores:
         return lake.loaded()
 
     def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
-        """An output without its metadata and tags, if the step has seen values that its permit withholds."""
+        """An output without its metadata and tags, if the step has seen values that are sealed, or withheld."""
         step = cast("Gate", gate).step(context)
-        if step is None or not step.has_permit or not step.withholds:
+        if step is None or not step.has_permit or not (step.withholds or step.has_sealed):
             return output
         bare, taken = bare_output(output)
         step.metadata_withheld += taken + sum(not key.startswith(RESERVED) for key in drop_attached(context))

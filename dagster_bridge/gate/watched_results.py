@@ -48,7 +48,7 @@ class WatchedResults:
             step.checks.look(self.context, result)
         if isinstance(result, dg.AssetMaterialization):
             self._require_ungoverned(result.asset_key)
-        return step.passed_on(result) if step is not None and step.has_permit else result
+        return step.passed_on(result) if step is not None and (step.has_permit or step.has_sealed) else result
 
     def _require_no_claim(self, result: object) -> None:
         """Refuse a result with metadata that only the bridge may set."""

@@ -45,6 +45,7 @@ from comity.steps.course.reading import KeyOf, opened, verified
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
+from comity.steps.storage.disk.asset_folder import INTERMEDIATE_FOLDER
 from comity.steps.storage.disk.file_system import make_private
 from comity.steps.storage.exchange.partner_copies import CopyFailedError
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
@@ -69,7 +70,6 @@ MISSING_ALLOWED: Final = "allow_missing_partitions"
 KEY_OF: Final = "comity/key_of"
 """Gives the keys of sealed files to a read outside of a run, such as that for an agent's extract."""
 
-_INTERMEDIATE: Final = ".intermediate"
 """Folder below the store's own folder, for values that pass between the ops of a graph. They are no assets, and
 Dagster's IO manager keeps them."""
 
@@ -295,7 +295,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Called with each version that the node has admitted."""
 
     def _load(self, context: dg.InputContext) -> object:
-        from comity.steps.tables.data_frames import AS_STORED, Wanted
+        from comity.steps.tables.data_frames import AS_STORED, Wanted, kept_in_memory
 
         step_context = _step_context(context)
         store = self._store()
@@ -318,10 +318,14 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             (each, store.parsed(found, partners=asset.partners))
             for each, found in self._found_all(context, reader, asset, left)
         )
+
+        def loaded(table: object) -> object:
+            return kept_in_memory(table) if reader.step is not None and reader.step.has_sealed else table
+
         if len(partitions) > 1 and wanted.is_one:
             several = {**pickled, **dict(tables)}
-            return wanted.joined([several[each] for each in partitions if each in several])
-        values = {**pickled, **{each: wanted.table(table) for each, table in tables}}
+            return loaded(wanted.joined([several[each] for each in partitions if each in several]))
+        values = {**pickled, **{each: loaded(wanted.table(table)) for each, table in tables}}
         if len(partitions) > 1 or (wanted.by_partition and context.has_asset_partitions):
             return {each: values[each] for each in partitions if each in values}
         return values.get(partitions[0])
@@ -380,7 +384,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     def _intermediate(self) -> dg.IOManager:
         # It holds whole values, as no permit has restricted them yet.
-        folder = self._folder() / _INTERMEDIATE
+        folder = self._folder() / INTERMEDIATE_FOLDER
         make_private(folder)
         return values_in(folder)
 

@@ -54,6 +54,7 @@ class _Runner:
     settings: RunnerSettings
     turn: trio.Lock = field(default_factory=trio.Lock)
     walls: list[str] = field(default_factory=list[str])
+    is_stale: bool = False
 
     def close(self) -> None:
         self.program.close()
@@ -127,6 +128,10 @@ class Runners:
                 hint = "the node's log has its error. It needs the extras `tables` and `duckdb`"
                 log.warning("agent_runner_ended", detail=str(exc))
                 return Done("runner_failed", "the runner of queries has ended", private=f"{exc}: {hint}")
+            finally:
+                if runner.is_stale:
+                    runner.is_stale = False
+                    runner.close()
         if done.walls and done.walls != runner.walls:
             runner.walls = done.walls
             log.info("agent_runner_started", credential=credential, walls=" ".join(done.walls))
@@ -143,6 +148,12 @@ class Runners:
         """End the runner of a credential and delete its extracts, unless it is at work."""
         if credential in self._runners and not self.is_busy(credential):
             self._runners.pop(credential).close()
+
+    def delete_extracts(self) -> None:
+        """End all runners. One that is at work ends after its job."""
+        for credential, runner in list(self._runners.items()):
+            runner.is_stale = True
+            self.end(credential)
 
     def _new(self, credential: str) -> _Runner:
         config = self._config

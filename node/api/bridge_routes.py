@@ -199,6 +199,8 @@ async def deletion(at: At, form: DeletionForm) -> Response:
     if at.worker is not None and form.place == "store":
         raise Refused("outside_of_token", "only the operator confirms the deletion of own files")
     await at.admit(form)
+    if form.place == "store":
+        at.surroundings.runners.delete_extracts()
     return await at.answer(old_versions.record_deletion, at.core, form)
 
 

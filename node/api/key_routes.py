@@ -74,10 +74,11 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
 async def sealed_versions(at: At, form: SealedVersions) -> Response:
     """Those of some versions of this organization that a policy seals."""
 
-    def is_sealed(version: bytes) -> bool:
+    def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.holder(version, at.core)
         made = core.holdings.get(version, Actuation)
-        return made is not None and made.member == core.identity.member and must_be_sealed(core, made)
+        return None if made is None else made.member == core.identity.member and must_be_sealed(core, made)
 
-    found = [each for each in form.versions if await at.service.call(is_sealed, id_in_form(each, "versions"))]
-    return json_answer(SealedVersions(found))
+    found = {each: await at.service.call(is_sealed, id_in_form(each, "versions")) for each in form.versions}
+    unknown = [each for each in found if found[each] is None]
+    return json_answer(SealedVersions([each for each in found if found[each]], unknown))

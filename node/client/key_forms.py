@@ -62,6 +62,8 @@ class SealedVersions:
     """The ids of versions. The answer has those of this organization that a policy seals."""
 
     versions: list[str]
+    unknown: list[str] = field(default_factory=list[str])
+    """In the answer: those of which the node has no record."""
 
 
 def ciphers(module: str = "cobblestone") -> Any:

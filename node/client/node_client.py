@@ -314,9 +314,9 @@ class NodeClient:
         """The keys of sealed inputs. The node asks their writers."""
         return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
 
-    def sealed_versions(self, versions: list[str]) -> list[str]:
+    def sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Those of some versions of this organization that a policy seals."""
-        return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions).versions
+        return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
         """Whether policy lets a member get a copy of a version of this organization."""

@@ -73,6 +73,7 @@ class Course:
     """The outputs, by their whole ids, that go into a store which can seal them."""
     wait_max_s: float = 0.0
     """How long the step waits for the writer of a sealed input."""
+    _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
     _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The inputs whose keys were asked for, each with the intent."""
@@ -220,7 +221,10 @@ class Course:
 
     def own_key(self) -> tuple[Heading, bytes]:
         """The heading and the key for values that pass between the processes of this step."""
-        return next(iter(self.keyring.fetch(under=self.answer, own=True).items()))
+        if self._own_key is None or self._own_key[0] != self.answer.intent:
+            (found,) = self.keyring.fetch(under=self.answer, own=True).items()
+            self._own_key = self.answer.intent, found
+        return self._own_key[1]
 
     def _fetch_keys(self, *also: str) -> None:
         """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""

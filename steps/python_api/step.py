@@ -46,7 +46,7 @@ from comity.steps.python_api.places import WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.port import FileError, FileMissingError, Found
-from comity.steps.tables.data_frames import PANDAS, Wanted
+from comity.steps.tables.data_frames import PANDAS, Wanted, kept_in_memory
 from comity.steps.tables.formats import is_spark_frame
 from comity.steps.tables.seen_tables import columns_in
 
@@ -244,7 +244,8 @@ class Step:
                 name for table in tables for name in getattr(table, "column_names", None) or table.columns
             )
             self._columns_read.setdefault(asset, set()).update(names)
-            return wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
+            table = wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
+            return kept_in_memory(table) if self._course.has_sealed else table
 
     def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
         places = self._named(self._inputs, "inputs", asset, partition)

@@ -146,6 +146,13 @@ def in_kind(table: object, kind: str) -> object:
     return frame.lazy() if kind == POLARS_QUERY else frame
 
 
+def kept_in_memory(value: T) -> T:
+    """A loaded input with sealed data. DuckDB would otherwise spill the work on its relations to disk."""
+    if kind_of_class(type(value)) == RELATION:
+        cast("Any", value).query("sealed", "SET temp_directory = ''")
+    return value
+
+
 @shows_no_value
 def _chosen(table: Any, columns: Sequence[str]) -> Any:
     """Some columns of a table of Arrow or pandas, in the given order.

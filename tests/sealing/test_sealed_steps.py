@@ -25,8 +25,9 @@ from studies import INSTITUTE, NORTH, eventually, on, studies
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
 AUTOMATION = "automation/dagster"
-SMALL = on(
-    "drafts/groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")'
+SMALL = "".join(
+    on(asset, '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")')
+    for asset in ("drafts/groups", "groups")
 )
 EACH_VERSION = (
     '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
@@ -56,6 +57,8 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     ):
         step.read(RELEASED)
     assert study.holders() == {(f"{NORTH}/{AUTOMATION}", "write", 1)}
+    assert copy(RELEASED, "groups", **study.of(institute)).versions[0].rows_withheld == 3
+    assert in_clear(here.place) == []
     assert study.pool().equals(table())
     assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.holders()
     assert f"{INSTITUTE}/{AUTOMATION} got the keys of 1 version under a permit" in north.says(
@@ -90,7 +93,8 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
 
     def assets():
         @dg.asset
-        def patients() -> pd.DataFrame:
+        def patients(context) -> pd.DataFrame:
+            context.add_output_metadata({"preview": MARKER})
             return table()
 
         @dg.op
@@ -108,13 +112,17 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         @dg.asset_check(asset=released)
         def has_rows(released: pd.DataFrame) -> dg.AssetCheckResult:
             seen.append(released["name"][0])
-            return dg.AssetCheckResult(passed=True)
+            return dg.AssetCheckResult(passed=True, metadata={"sample": MARKER})
 
         @dg.asset(key=["drafts", "text"])
         def text() -> object:
             return MARKER
 
-        return [patients, released, has_rows, text]
+        @dg.asset(key=["drafts", "own"], metadata={"comity/data": str(here.place / "own.csv")})
+        def own():
+            return table().to_csv(here.place / "own.csv")
+
+        return [patients, released, has_rows, text, own]
 
     base, listed = study.north.home / "data", assets()
     manager = GovernedFilesIOManager(base=str(base), home=str(study.north.home))
@@ -127,11 +135,17 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         resources = {"io_manager": manager}
         return dg.materialize(given, selection=selection, resources=resources, raise_on_error=False)
 
-    assert run("+released").success
+    made = run("+released")
+    assert made.success
+    assert MARKER not in str(made.all_events)
     assert seen == [MARKER]
     assert any(".intermediate" in name for name in files(base))
     assert (f"{NORTH}/node/n1", "check", 1) in study.holders()
     assert "only tables are sealed" in str(failure(run("drafts/text"), "drafts__text"))
+    assert "would write it in clear" in str(failure(run("drafts/own"), "drafts__own"))
+    assert study.north.comity("key", "seal", base)["problems"] == []
+    (base / ".intermediate/older").write_bytes(b"a pickle")
+    assert "values of graphs in clear" in study.north.says("key", "seal", base, status=1)
     pickles = dg.FilesystemIOManager(base_dir=str(here.place / "pickles"))
     assert "would write it in clear" in str(failure(run("patients", manager=pickles), "patients"))
     assert in_clear(here.place) == []
@@ -208,11 +222,21 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
 
     with monkeypatch.context() as killed, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         killed.setattr(in_place.os.path, "samestat", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
-        in_place.seal(str(own), north.reader(), bytes(32), lambda *_: None)
+        in_place.Sealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
     assert files(own) == before
     assert [north.comity("key", "seal", each)["changed"] for each in (own, study.shared, own)] == [2, 1, 0]
     assert in_clear(here.place) == []
     assert study.pool().equals(table(2))
+    assert "partners could then read" in north.says("key", "unseal", study.shared, status=1)
+
+    # A cut file holds up no other, and a file that is not the recorded version stays as it is.
+    for wrong, said in ((MAGIC, "cut or changed"), (b"other", "not the recorded version")):
+        other = here.place / said.replace(" ", "_")
+        north.comity("key", "unseal", shutil.copytree(own, other))
+        (other / "released.parquet").write_bytes(wrong)
+        answer = north.comity("key", "seal", other, status=1)
+        assert (answer["changed"], said in answer["problems"][0]) == (1, True)
+        shutil.rmtree(other)
 
     north.comity("node", "backup", "--force", "--new-secret", study.backup)
     make("released", table(3), **ours)
@@ -245,3 +269,20 @@ def test_only_sealing_needs_a_new_cryptography(here, monkeypatch):
     make("summary", table(), **study.of(study.north))
     with pytest.raises(comity.StepRefused, match="cryptography>=50"):
         study.release()
+
+
+def test_what_a_killed_step_has_staged_replaces_no_version_with_equal_plaintext(here):
+    study = sealed_study(here)
+    ours, staged = study.of(study.north), study.north.home / "data/.next"
+    make("patients", table(), **ours)
+    with pytest.raises(KeyboardInterrupt), comity.step(outputs=["patients"], **ours) as step:  # noqa: PT012
+        step.write("patients", table())
+        left = files(staged)
+        raise KeyboardInterrupt
+    for name, data in left.items():
+        Path(name).write_bytes(data)
+    with pytest.raises(KeyboardInterrupt), comity.step(outputs=["patients"], **ours) as step:  # noqa: PT012
+        step.write("patients", table(2))
+        raise KeyboardInterrupt
+    assert copy("patients", "summary", **ours).versions
+    assert not left.keys() & files(staged).keys()

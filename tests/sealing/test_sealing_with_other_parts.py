@@ -15,8 +15,10 @@ import pytest
 
 import comity
 import command_line
+from agents import agent, serving
 from comity.node.client import NodeError
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
+from comity.node.client.memory_folder import MEMORY_VARIABLE
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.protocol.sealing import MAGIC
@@ -38,8 +40,9 @@ def here():
         yield running
 
 
-def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here):
-    study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here, tmp_path, monkeypatch):
+    monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
+    study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
     north, institute, ours = study.north, study.institute, study.of(study.north)
     here.found("home", [north], 'sealed = ["health"]\n' + policy({"*/**": "health"}), WITHDRAWALS)
     here.found("study", [north, institute], IN_STUDY)
@@ -59,6 +62,10 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     assert keys_for(institute, permitted)
     assert north.bridge.keys(KeysForm(check, to_check=version)).wrapped
 
+    one = agent(north, "--read", "**", "--coalition", "home")
+    assert (MARKER,) in one.rows("SELECT name FROM cohort")
+    assert in_clear(tmp_path)
+
     withdraw(MARKER)
     eventually(lambda: north.bridge.out_of_date("exchange"))
     with pytest.raises(NodeError):
@@ -71,6 +78,16 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     assert {Path(name).name for name in files(north.home / "data") if name.endswith("parquet")} == {
         "people.parquet"
     }
+    assert in_clear(tmp_path) == []
+
+    # The institute has shared its result with nobody.
+    def results():
+        said = north.comity("uses", "released", "--made", "--coalition", "study")["out_of_date"]
+        return [each["deleted"] for each in said if each["asset"] == f"{INSTITUTE}/pooled"]
+
+    eventually(lambda: results() == [0])
+    institute.comity("node", "prune", "--out-of-date", institute.home / "data", "--yes")
+    eventually(lambda: results() == [1])
 
     for member in (north, institute):
         report = here.place / f"report-{member.name}"
@@ -100,6 +117,11 @@ def test_a_bucket_is_sealed_in_place_and_read_by_a_partner(here):
         assert study.pool(**study.of(study.institute, **shared)).equals(table())
         make("released", table(2), **ours)
         assert set(sealed()) == {True}
+        # The bucket keeps the version before, which may have been in clear.
+        current = objects.glob("sealed/**/*.versions/*")[0]
+        objects.pipe_file(f"{current[:-64]}{'0' * 64}", b"PAR1")
+        study.north.comity("key", "seal", shared["exchange"])
+        assert sealed() == [True, True]
         assert study.pool(**study.of(study.institute, **shared)).equals(table(2))
 
 
@@ -110,7 +132,10 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     def read(asset, *kind, **options):
         with comity.step(inputs=[asset], outputs=["summary"], **ours | options) as step:
             found = step.read(asset, *kind)
-            return found.df() if isinstance(found, duckdb.DuckDBPyRelation) else found
+            if not isinstance(found, duckdb.DuckDBPyRelation):
+                return found
+            assert found.query("t", "SELECT current_setting('temp_directory')").fetchall() == [("",)]
+            return found.df()
 
     versions = [make("patients", table(number), **ours).versions[0].record for number in (1, 2)]
     north.comity("verification", "publish", versions[1], "--failed")

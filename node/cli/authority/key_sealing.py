@@ -39,7 +39,9 @@ def seal(
     hand = hand_of(home, None)
     hand.require_made()
     with work("sealing", as_json=as_json) as shown:
-        done = in_place.seal(place, hand.reader(), sealing_secret(hand.home), shown.told)
+        done = in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home)).seal(
+            place, shown.told
+        )
     said = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
     if not (done.changed or done.already or done.problems):
         said = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.claims import PermittedItem, permitted_items
+from comity.attestation.judgement.claims import PermittedItem, permitted_classes, permitted_items
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.lineage import state_after
 from comity.node.client.forms import (
@@ -34,7 +34,7 @@ from comity.node.facts.permit_use import (
     require_nothing_adverse,
     require_within,
 )
-from comity.node.facts.sealing import sealed_outputs
+from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
@@ -261,7 +261,7 @@ def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]
             obligation=entry.obligation,
             column=entry.column,
             rows=entry.rows,
-            values=() if each.form.seal else tuple(entry.values),
+            values=() if entry.values and _has_sealed(core, each) else tuple(entry.values),
             partition=each.form.partition,
         )
         for each in versions[: len(ids)]
@@ -269,6 +269,13 @@ def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]
         for entry in each.form.withheld
     )
     return [ActuationAnswer(actuation=i.hex(), sidecar=sidecar_for(core, i, own=True)) for i in ids]
+
+
+def _has_sealed(core: Core, version: _Version) -> bool:
+    """Whether a version is sealed, or is made from sealed data."""
+    classes = permitted_classes(version.intent.body, version.permit.body.claims)
+    read = inputs_permitted(core, version.intent, (c for c in classes if c.group.asset == version.asset))
+    return bool(version.form.seal) or any(is_sealed(*each) for each in read)
 
 
 def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:

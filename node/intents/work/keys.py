@@ -27,7 +27,7 @@ from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.answers import PERMITTED
-from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import (
     has_lapsed,
@@ -44,6 +44,8 @@ from comity.node.home.home import Home
 from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret_named
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import starts
+from comity.node.messages.escaping import word
+from comity.protocol.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Ask, Intent, Permit, ShareRelease
 from comity.protocol.frames import AskKeysFrame, KeysFrame, ProblemFrame
@@ -83,9 +85,10 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
         Refused: as `starts.start`; `store_not_sealing`, `sealing_unready`, `key_refused`. Nothing is begun then.
     """
     asset = asset_id(core, form.asset)
+    permits = list(_permits(core, id_in_form(form.intent, "intent")))
     sealed = [
         each
-        for holder, intent, permit in _permits(core, id_in_form(form.intent, "intent"))
+        for holder, intent, permit in permits
         for each in sealed_outputs(holder, intent.body, permit.body)
         if each.group.asset == asset
     ]
@@ -97,6 +100,13 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
             f"policy seals {named_here(core, asset)}, and this step would write it in clear",
             hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a release that knows sealing",
         )
+    for holder in (each for each, _, _ in permits if not each.is_alone and governs(each, asset)):
+        if holder.holdings.edition < Edition.FOURTH:
+            said = (
+                f"policy seals {named_here(core, asset)}, and members of {holder.name} may not know sealing"
+            )
+            upgrade = f"comity coalition upgrade --coalition {word(holder.name)}"
+            raise Refused("sealing_unready", said, hint=f"when all of its nodes run this release: {upgrade}")
     require_attested(sealed, recipient)
     with _sealing():
         secret = sealing_secret(home)

@@ -22,6 +22,8 @@ PAGE: Final = 200
 """Versions of one answer: some tenths of a second of the worker's thread."""
 DELETIONS_MAX: Final = 8
 """Records about one version and place. Files can come back from a backup, but all members keep each record for ever."""
+MISSING_S: Final = 10.0
+"""How long versions of partners are fetched at a time. The rest comes a minute later."""
 
 _WITHOUT_COPIES: Final = WeakKeyDictionary[Core, set[bytes]]()
 """Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
@@ -48,6 +50,14 @@ def old_versions(core: Core, place: str, after: str) -> Iterator[list[OldVersion
         if number % PAGE == 0:
             yield None
     yield found
+
+
+def marked_and_missing(core: Core, held: set[bytes]) -> tuple[bytes, ...]:
+    """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `held`."""
+    marks = (each for each in core.holdings.every(Observation) if each.member != core.identity.member)
+    named = {version for each in marks if says_out_of_date(each.body) for version in each.header.subject}
+    held.update(each for each in named - held if core.holdings.get(each) is not None)
+    return tuple(sorted(named - held))
 
 
 def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:

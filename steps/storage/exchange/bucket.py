@@ -92,6 +92,17 @@ class BucketExchange:
                 files.rm_file(f"{root}/{name}{SIDECAR_ENDING}")
             return found
 
+    def delete_earlier(self, name: str, digest: str, *, unless_first: bytes) -> None:
+        """Delete the bytes of the other versions of a copy, unless they begin in a certain way."""
+        with self._translated(f"the earlier versions of {self.where(name)} cannot be deleted"):
+            files, root = self._opened()
+            for each, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
+                if (
+                    not each.endswith(digest)
+                    and files.cat_file(each, start=0, end=len(unless_first)) != unless_first
+                ):
+                    files.rm_file(each)
+
     def sidecar(self, name: str) -> bytes | None:
         with self._translated(f"{self.where(name)} cannot be read"):
             files, root = self._opened()

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -17,12 +17,14 @@ from typing import BinaryIO, Final
 from comity.node.client import NodeClient
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation
-from comity.protocol.sealing import Heading, secret_id
+from comity.protocol.sealing import MAGIC, Heading, secret_id
 from comity.protocol.sidecar import decode_sidecar
 from comity.steps.storage.disk.asset_folder import (
+    INTERMEDIATE_FOLDER,
     SIDECAR_ENDING,
     VERSIONS_FOLDER,
     AssetFolder,
+    actuation_beside,
     kept_versions,
     read_file,
     read_sidecar,
@@ -40,6 +42,9 @@ from comity.steps.storage.port import FileError
 _BESIDE: Final = (VERSIONS_FOLDER, ".next", ".results")
 """Folders whose files belong to a file above them."""
 
+_PICKLE_BYTES: Final = 256
+"""A sealed value begins within these first bytes of its pickle."""
+
 Told = Callable[[str, int, int], object]
 
 
@@ -52,25 +57,106 @@ class Changed:
     problems: list[str] = field(default_factory=list[str])
 
 
-def seal(place: str, client: NodeClient, secret: bytes, told: Told) -> Changed:
-    """Seal the own versions in a folder or a bucket that a policy seals, with the earlier and staged ones beside them.
+@dataclass(slots=True)
+class Sealer:
+    """Seals the versions of one member that a policy seals, with the earlier and staged ones beside them."""
 
-    Raises:
-        ConfigError: there is no such place.
-        NodeError: the node does not answer.
-    """
-    where, done = location("the place", place), Changed()
-    bucket = BucketExchange(where) if "://" in where else None
-    names = list(bucket.names()) if bucket else [str(each) for each in _with_sidecars(_folder(where))]
-    for number, name in enumerate(names):
-        told("sealing", number, len(names))
-        try:
-            _seal_copy(bucket, name, client, secret, done) if bucket else _seal_slot(
-                Path(name), client, secret, done
-            )
-        except (FileError, OSError) as exc:
-            done.problems.append(str(exc))
-    return done
+    client: NodeClient
+    member: str
+    secret: bytes = field(repr=False)
+    done: Changed = field(default_factory=Changed)
+
+    def seal(self, place: str, told: Told) -> Changed:
+        """Seal a folder or a bucket.
+
+        Raises:
+            ConfigError: there is no such place.
+            NodeError: the node does not answer.
+        """
+        where = location("the place", place)
+        bucket = BucketExchange(where) if "://" in where else None
+        names = list(bucket.names()) if bucket else [str(each) for each in _with_sidecars(_folder(where))]
+        for number, name in enumerate(names):
+            told("sealing", number, len(names))
+            with _noted(self.done):
+                self._copy(bucket, name) if bucket else self._slot(Path(name))
+        if bucket is None and self.done.changed + self.done.already:
+            with _noted(self.done):
+                _require_no_values(Path(where))
+        return self.done
+
+    def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> Actuation | None:
+        """A version among some of one partition that a policy seals; None if there is none."""
+        made = {decode_sidecar(each).actuation.hex(): said[1] for each in sidecars if (said := made_in(each))}
+        own = [version for version, body in made.items() if body.asset.startswith(f"{self.member}/")]
+        known = self.client.sealed_versions(own)
+        if is_clear and own and known.unknown == own:
+            raise FileError(f"{where} is in clear, and the node has no record of it: materialize it again")
+        return next((made[each] for each in known.versions), None)
+
+    def _slot(self, path: Path) -> None:
+        sidecars = [read_sidecar(each) or b"" for each in (path, *kept_versions(path))]
+        if (made := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
+            return
+        with alone_in(path.parent):
+            recorded = actuation_beside(path)
+            results = results_folder(path).glob("[0-9a-f]" * 64)
+            for each in (path, *kept_versions(path), *results, *unfinished(path)):
+                with _noted(self.done):
+                    self._file(each, made, recorded if each == path else None)
+
+    def _file(self, path: Path, made: Actuation, recorded: Actuation | None) -> None:
+        if sealed_at(path) is not None:
+            self.done.already += 1
+        elif os.path.lexists(path):
+            before = path.lstat()
+            if (file := read_file(path)) is None:
+                return
+            if recorded is not None and recorded.content.digest.hex() != file.digest:
+                # It was changed, or written in audit mode. No key would be given for it.
+                raise FileError(f"{path} is in clear, and is not the recorded version: materialize it again")
+            _replace(path, before, _sealed(file, made, self.secret))
+            self.done.changed += 1
+
+    def _copy(self, bucket: BucketExchange, name: str) -> None:
+        made = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
+        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if made is not None else None) or (None, b"")
+        if isinstance(file, SealedFile):
+            self.done.already += 1
+            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+        elif file is not None and made is not None:
+            sealed = _sealed(file, made, self.secret)
+            if bucket.sidecar(name) != sidecar:
+                raise FileError(f"{bucket.where(name)} was replaced meanwhile: run the command again")
+            # This also deletes the bytes of the version before.
+            bucket.write(name, sealed, sidecar)
+            self.done.changed += 1
+
+
+@contextmanager
+def _noted(done: Changed) -> Generator[None]:
+    """A file that cannot be changed holds up no other."""
+    try:
+        yield
+    except (FileError, OSError) as exc:
+        done.problems.append(str(exc))
+
+
+def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
+    """Whether a file exists, and has no sealed content that begins within its first bytes."""
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return MAGIC not in file.read(within)
+
+
+def _require_no_values(root: Path) -> None:
+    """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
+    folder = root / INTERMEDIATE_FOLDER
+    if folder.is_dir() and any(_is_clear(each, _PICKLE_BYTES) for each in _files(folder, beside=True)):
+        raise FileError(
+            f"{folder} has values of graphs in clear, maybe sealed data: delete it between two runs"
+        )
 
 
 def _folder(where: str) -> Path:
@@ -93,12 +179,6 @@ def _with_sidecars(root: Path) -> Iterator[Path]:
     return (each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in sidecars)
 
 
-def _to_seal(client: NodeClient, sidecars: list[bytes]) -> Actuation | None:
-    """A version among some of one partition that a policy seals; None if there is none."""
-    made = {decode_sidecar(each).actuation.hex(): said[1] for each in sidecars if (said := made_in(each))}
-    return next((made[each] for each in client.sealed_versions(list(made))), None)
-
-
 def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
     heading = Heading(made.asset, secret_id(secret) + bytes.fromhex(file.digest), made.partition)
@@ -108,37 +188,6 @@ def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
     if again is None or again.opened(heading.key(secret)).data != file.data:
         raise FileError(f"{file.path} does not open after it was sealed, and stays as it is")
     return sealed.getvalue()
-
-
-def _seal_slot(path: Path, client: NodeClient, secret: bytes, done: Changed) -> None:
-    made = _to_seal(client, [read_sidecar(each) or b"" for each in (path, *kept_versions(path))])
-    if made is None:
-        return
-    with alone_in(path.parent):
-        for each in (
-            path,
-            *kept_versions(path),
-            *results_folder(path).glob("[0-9a-f]" * 64),
-            *unfinished(path),
-        ):
-            if sealed_at(each) is not None:
-                done.already += 1
-            elif os.path.lexists(each):
-                before = each.lstat()
-                if (file := read_file(each)) is not None:
-                    _replace(each, before, _sealed(file, made, secret))
-                    done.changed += 1
-
-
-def _seal_copy(bucket: BucketExchange, name: str, client: NodeClient, secret: bytes, done: Changed) -> None:
-    made = _to_seal(client, [bucket.sidecar(name) or b""])
-    file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if made is not None else None) or (None, b"")
-    if isinstance(file, SealedFile):
-        done.already += 1
-    elif file is not None and made is not None:
-        # This also deletes the bytes of the version before.
-        bucket.write(name, _sealed(file, made, secret), sidecar)
-        done.changed += 1
 
 
 def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
@@ -170,7 +219,7 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
     ]
     for number, path in enumerate(paths):
         told("unsealing", number, len(paths))
-        try:
+        with _noted(done), alone_in(path.parent):
             before = path.lstat()
             if (file := sealed_at(path)) is None:
                 continue
@@ -179,8 +228,11 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
                     f"{path} is {file.heading.asset}, under the secret {file.heading.secret.hex()}. It is a partner's"
                     " file, or only a newer backup has that secret"
                 )
+            if (member := file.heading.asset.partition("/")[0]) in path.relative_to(place).parts[:-1]:
+                raise FileError(
+                    f"{path} is a copy, which partners could then read without a permit. If you want that, name its"
+                    f" folder {member}"
+                )
             _replace(path, before, file.opened(file.heading.key(secret)).data)
             done.changed += 1
-        except (FileError, OSError) as exc:
-            done.problems.append(str(exc))
     return done

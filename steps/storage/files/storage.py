@@ -40,6 +40,7 @@ from comity.steps.storage.disk.sealed_files import (
     require_sealable,
     sealing,
 )
+from comity.steps.storage.generations import made_in
 from comity.steps.storage.port import (
     NO_KEY,
     TOGETHER_BYTES,
@@ -400,10 +401,21 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return read_whole(path) if self.form == "csv" else read_own(path)
 
     def finish(self, slot: Slot, staged: Found[FormattedFile], sidecar: bytes) -> None:
-        if staged.content.is_left:
+        if self._only_equals(slot, staged.content.file, sidecar):
+            self.sweep(slot, staged)
+        elif staged.content.is_left:
             self.place.promote(self.path(slot), staged.content.file.path, sidecar)
         else:
             self.place.promote_copy(self.path(slot), staged.content.file, sidecar)
+
+    def _only_equals(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
+        """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
+        made, seal = made_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
+        if made is None or seal == made[1].seal:
+            return False
+        there = read_own(self.path(slot))
+        is_sealed_in_place = seal is not None and seal.endswith(made[1].content.digest)
+        return there is not None and there.digest == file.digest and not is_sealed_in_place
 
     def sweep(self, slot: Slot, staged: Found[FormattedFile]) -> None:
         del slot

@@ -109,6 +109,9 @@ BRIDGE = [
     ("POST", "/v1/challenges"),
     ("POST", "/v1/evidence"),
     ("POST", "/v1/subject-indexes"),
+    ("POST", "/v1/keys"),
+    ("POST", "/v1/deletions"),
+    ("GET", "/v1/out-of-date"),
 ]
 READER = [
     ("GET", path)
@@ -155,6 +158,7 @@ READER += [
         "page-links",
         "policy-trials/explanations",
         "policy-trials/decisions",
+        "sealed-versions",
     )
 ]
 OPERATOR = [
@@ -208,6 +212,9 @@ FORMS = {
     "/v1/challenges": {},
     "/v1/evidence": {},
     "/v1/subject-indexes": {},
+    "/v1/keys": {},
+    "/v1/deletions": {},
+    "/v1/sealed-versions": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),
 }
