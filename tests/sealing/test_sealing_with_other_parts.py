@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import duckdb
@@ -19,14 +20,16 @@ from agents import agent, serving
 from comity.node.client import NodeError
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.client.memory_folder import MEMORY_VARIABLE
+from comity.node.coalition import founding
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
+from comity.protocol.editions import Edition
 from comity.protocol.sealing import MAGIC
 from ports import free_ports
 from s3_server import bucket, s3_server
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, Study, in_clear, keys_for, sealed_study, table
-from studies import IN_STUDY, INSTITUTE, NORTH, eventually, on, policy, studies
+from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, on, policy, restore, studies
 
 WITHDRAWALS = on(
     "cohort",
@@ -166,3 +169,25 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     copy("patients", "released", store=ours["store"])
     assert read("released", home=None).equals(table(1))
     assert in_clear(here.place) == []
+
+
+def test_a_study_of_an_older_edition_gets_no_ciphertext(here, monkeypatch):
+    study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+    here.found("home", [study.north], SEALED)
+    for name in ("engine_id", "vectors_digest"):
+        monkeypatch.setattr(founding, name, partial(getattr(founding, name), Edition.THIRD))
+    here.found("study", [study.north, study.institute], IN_STUDY)
+    study.north.comity("node", "backup", study.backup)
+    make("patients", table(), **study.of(study.north))
+    with pytest.raises(comity.StepRefused, match="comity coalition upgrade --coalition study"):
+        study.release()
+
+
+def test_a_file_that_a_restored_node_does_not_know_is_named(here):
+    north, own = here.member(NORTH), here.place / "own"
+    here.found("home", [north], SEALED)
+    file = backup(north)
+    make("patients", table(), home=north.home, store=own)
+    north.comity("key", "unseal", own)
+    restore(here, north, file)
+    assert "the node has no record of it" in north.says("key", "seal", own, status=1)
