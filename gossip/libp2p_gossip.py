@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar, cast
 
 import trio
 from libp2p.abc import INetStream
@@ -26,8 +26,9 @@ from libp2p.pubsub.pubsub import Pubsub
 from libp2p.pubsub.utils import safe_bytes_from_hex
 from libp2p.tools.anyio_service import background_trio_service
 
-from comity.gossip.gossip import Allowance, Heard, Listener
+from comity.gossip.gossip import Allowance, Heard, Listener, topic_of
 from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, Named
+from comity.gossip.libp2p_coalitions import GossipHost
 from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, foreign_errors
 from comity.protocol.errors import LocalProtocolError, TransportError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -262,9 +263,9 @@ class Libp2pGossip:
     """
 
     def __init__(
-        self, host: BasicHost, swarm: MembersSwarm, settings: GossipSettings, members: Members
+        self, host: GossipHost, swarm: MembersSwarm, settings: GossipSettings, members: Members
     ) -> None:
-        self._host = host
+        self.host = host
         self._swarm = swarm
         self._topic = settings.topic
         self._first_number = self._number = settings.first_number
@@ -294,6 +295,10 @@ class Libp2pGossip:
         """Compare the peers again, because one was connected or has gone."""
         self._changed.set()
 
+    def settings_for(self, coalition: bytes) -> GossipSettings:
+        """The settings for a further coalition of the node."""
+        return GossipSettings(topic_of(coalition), self._next_number())
+
     def _next_number(self) -> int:
         """Nanoseconds since 1970, and greater than any number before, so that other nodes recognise old messages."""
         now = trio.current_time()
@@ -315,7 +320,7 @@ class Libp2pGossip:
     async def _run_once(self) -> None:
         router = OneTopicRouter(self._topic)
         pubsub = OneTopicPubsub(
-            self._host,
+            cast("BasicHost", self.host),
             self._swarm,
             router,
             self._topic,
@@ -334,7 +339,7 @@ class Libp2pGossip:
         finally:
             self.running = None
             for protocol in PROTOCOLS:
-                self._host.remove_stream_handler(protocol)
+                self.host.remove_stream_handler(protocol)
             await pubsub.abandon()
             # It has a thread of its own, which nothing else stops.
             pubsub.seen_messages.stop()

@@ -84,7 +84,7 @@ CONNECTIONS_PER_PEER_MAX: Final = 2
 """Two nodes that dial each other at once get two connections, and both are good. The newest connections are kept."""
 STREAMS_PER_PEER_MAX: Final = 16
 """Streams that a peer may have open towards us: one that we answer, some that it is about to replace, and eight for
-guests. Each further coalition of this node adds one."""
+guests. Each further coalition of this node adds two: for requests and for gossip."""
 READ_BYTES: Final = 65_536
 WINDOW_BYTES: Final = 1_048_576
 """Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
@@ -378,7 +378,7 @@ class MembersSwarm(Swarm):
         async def contained(stream: INetStream) -> None:
             peer_id = stream.muxed_conn.peer_id
             open_streams = self._streams.get(peer_id, 0)
-            allowed = STREAMS_PER_PEER_MAX + self.coalitions - 1 + self.circuits_with(peer_id)
+            allowed = STREAMS_PER_PEER_MAX + 2 * (self.coalitions - 1) + self.circuits_with(peer_id)
             if peer_id not in self.members or open_streams >= allowed:
                 await stream.reset()
                 return

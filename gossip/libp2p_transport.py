@@ -27,11 +27,11 @@ from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.dialling import Connect, ProxyError
 from comity.gossip.guests import GuestHandler
+from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, name_coalition, opening
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_guests import Libp2pGuests
 from comity.gossip.libp2p_host import (
     DIAL_S,
-    HANDSHAKE_S,
     MembersSwarm,
     MuxedByteStream,
     OtherKeyError,
@@ -63,9 +63,7 @@ from comity.protocol.identifiers import DIGEST_BYTES
 PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
 """Streams that name no coalition. Nodes of earlier releases know only these."""
 NAMED_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
-"""Streams that begin with the id of their coalition. The id is not a part of the name, because any peer can list the
-names that a host knows."""
-ACCEPTED: Final = b"\x01"
+"""Streams that begin with the id of their coalition."""
 TURN_S: Final = 0.5
 """The head start of the node with the smaller key: longer than a handshake takes between continents."""
 PAUSE_S_MIN: Final = 0.2
@@ -165,6 +163,8 @@ class _SharedHost:
         self.swarm.coalitions = len(self.transports)
         if transport.coalition is not None:
             self.host.set_stream_handler(NAMED_PROTOCOL, self._accept)
+            if transport.gossip is not None:
+                self.host.set_stream_handler(NAMED_GOSSIP, self._accept)
 
     def knowing(self, peer_id: PeerId) -> list[Libp2pTransport]:
         """The transports that have a peer. Streams that name no coalition belong to the first."""
@@ -179,41 +179,21 @@ class _SharedHost:
         peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
         try:
             meant = self.knowing(peer_id)
-            if stream.get_protocol() == NAMED_PROTOCOL:
-                named = await _opening(pipe, DIGEST_BYTES)
+            if stream.get_protocol() != PROTOCOL:
+                named = await opening(pipe, DIGEST_BYTES)
                 meant = [each for each in self.knowing(peer_id) if each.coalition == named]
-                if meant:
+            if stream.get_protocol() == NAMED_GOSSIP:
+                handlers = (each.gossip.host.handler for each in meant if each.gossip is not None)
+                if (handler := next(filter(None, handlers), None)) is not None:
                     await pipe.write(ACCEPTED)
+                    await handler(stream)
+                return
+            if meant and stream.get_protocol() == NAMED_PROTOCOL:
+                await pipe.write(ACCEPTED)
             if meant:
                 await meant[0].answer_on(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
         finally:
             await pipe.abandon()
-
-
-async def _opening(pipe: MuxedByteStream, count: int) -> bytes:
-    """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
-    data = b""
-    with trio.move_on_after(HANDSHAKE_S):
-        while len(data) < count and (more := await pipe.read()):
-            data += more
-    return data
-
-
-async def _name(pipe: MuxedByteStream, coalition: bytes) -> None:
-    """Say which coalition a new stream is for.
-
-    Raises:
-        TransportError: the peer does not accept the stream.
-    """
-    accepted = False
-    try:
-        await pipe.write(coalition)
-        accepted = await _opening(pipe, len(ACCEPTED)) == ACCEPTED
-    finally:
-        if not accepted:
-            await pipe.abandon()
-    if not accepted:
-        raise TransportError("the peer does not count this node among the nodes of this coalition")
 
 
 class Libp2pTransport:
@@ -263,12 +243,16 @@ class Libp2pTransport:
         self._presence = Presence()
         self._taken_over = _Rivals()
         self._nursery: trio.Nursery | None = None
-        self.gossip = None if gossip is None else Libp2pGossip(self._host, self._swarm, gossip, self)
+        own = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
+        self.gossip = None if gossip is None else Libp2pGossip(own, self._swarm, gossip, self)
         self._shared.add(self)
 
     def for_coalition(self, coalition: bytes, handler: Handler) -> Libp2pTransport:
-        """The transport of another coalition over the same connections, without gossip. Run it while this one runs."""
-        return Libp2pTransport(self._shared, (), handler, self._rng, bounds=self._bounds, coalition=coalition)
+        """The transport of another coalition over the same connections. Run it while this one runs."""
+        gossip = None if self.gossip is None else self.gossip.settings_for(coalition)
+        return Libp2pTransport(
+            self._shared, (), handler, self._rng, bounds=self._bounds, gossip=gossip, coalition=coalition
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Listen, and keep a connection to every peer, until cancelled.
@@ -494,7 +478,7 @@ class Libp2pTransport:
             protocols.append(PROTOCOL)
         stream = await open_stream(conn, protocols)
         if self.coalition is not None and stream.get_protocol() == NAMED_PROTOCOL:
-            await _name(MuxedByteStream(stream), self.coalition)
+            await name_coalition(MuxedByteStream(stream), self.coalition)
         return stream
 
     async def _connect(self, contact: _Contact) -> None:

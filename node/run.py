@@ -285,7 +285,7 @@ class _Node:
         await self.worker.run(partial(repair_twins, self.first.core))
         self.first.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
-        # Only this coalition gossips.
+        # Only in this coalition does the node gossip with nodes of earlier releases.
         leading = next(
             (each for each in services if not (each.core.is_alone or services[each].is_past)), self.first
         )

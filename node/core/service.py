@@ -32,6 +32,7 @@ from comity.node.core.outgoing import (
     Wake,
 )
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
+from comity.node.core.worker import LANE
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.frames import (
     FeedFrame,
@@ -117,6 +118,7 @@ class Service:
             turn.acquire_nowait()
         except trio.WouldBlock:
             await turn.acquire()
+        lane = LANE.set(self)
         try:
             only = {"only_feed": peer in self.ended, "only_epochs": peer in self.former}
             answer = await self.call(lambda: answer_peer(self._core, payload, peer, **only))
@@ -124,6 +126,7 @@ class Service:
                 answer = await self._answer_after(answer, payload, peer)
             return answer
         finally:
+            LANE.reset(lane)
             turn.release()
 
     # What programs beside the node call
@@ -312,9 +315,8 @@ class Service:
         self._transport = transport
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._wake)
-            nursery.start_soon(self._watch_peers)
-            nursery.start_soon(self._maintain)
+            for each in (self._wake, self._watch_peers, self._maintain):
+                self._start(each)
             try:
                 await self.call(lost_since, self._core)
                 task_status.started()
@@ -349,8 +351,11 @@ class Service:
                         self._start(self._send_offer, member, item.frame)
 
     def _start(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
+        """Start a task whose calls are in the lane of this coalition."""
         if self._nursery is not None:
+            lane = LANE.set(self)
             self._nursery.start_soon(function, *args)
+            LANE.reset(lane)
 
     def _names_of(self, member: str) -> list[PeerName]:
         """The nodes of a member that are connected, in the order of their names."""

@@ -2,14 +2,18 @@
 
 The machines are not thread-safe, policy needs a deep stack, and neither may block the connections. So every call that
 judges or writes runs in this thread, one after the other, and the event loop awaits the result.
+
+Each coalition has a lane of calls, and local programs have one. The lanes take turns, so a call at the head of its lane
+waits for at most one call of each other lane.
 """
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
-from collections.abc import Callable
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -21,9 +25,11 @@ from comity.attestation.policy.guard import STACK_BYTES, adopt_deep_stack
 T = TypeVar("T")
 
 WAITING_MAX: Final = 4_096
-"""Calls that the queue of the thread holds. Further callers wait until a call ends.
+"""Calls that one lane holds. Further callers wait until one of them ends.
 
 A peer has one call at a time, so a full queue comes from local programs."""
+LANE: Final = ContextVar[object]("lane", default=None)
+"""The lane of the running task's calls, and of the tasks that it starts. None is that of local programs."""
 
 
 @dataclass(slots=True)
@@ -39,7 +45,7 @@ def _untimed(seconds: float) -> None:
 
 
 class Worker:
-    """A thread with a deep stack that runs calls in the order in which they were made.
+    """A thread with a deep stack that runs the calls of each lane in the order in which they were made.
 
     Args:
         timed: is told how many seconds each call took, in the thread.
@@ -47,9 +53,10 @@ class Worker:
 
     def __init__(self, name: str, timed: Callable[[float], None] = _untimed) -> None:
         self._timed = timed
-        self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
-        self._waiting = 0
-        self._door = trio.lowlevel.ParkingLot()
+        self._lanes: dict[object, deque[_Call]] = {}
+        self._stirred, self._is_closed = threading.Condition(), False
+        self._waiting = Counter[object]()
+        self._doors = defaultdict[object, trio.lowlevel.ParkingLot](trio.lowlevel.ParkingLot)
         before = threading.stack_size(STACK_BYTES)
         try:
             self._thread = threading.Thread(target=self._loop, name=name, daemon=True)
@@ -60,23 +67,25 @@ class Worker:
     @property
     def waiting(self) -> int:
         """Calls that wait for the thread, and the one that it works on."""
-        return self._waiting
+        return self._waiting.total()
 
     async def run(self, function: Callable[[], T]) -> T:
         """Run a call in the thread and wait for it. It is not interrupted by cancellation."""
-        while self._waiting >= WAITING_MAX:
-            await self._door.park()
-        self._waiting += 1
+        lane = LANE.get()
+        while self._waiting[lane] >= WAITING_MAX:
+            await self._doors[lane].park()
+        self._waiting[lane] += 1
         try:
-            return await self._run(function)
+            return await self._run(function, lane)
         finally:
-            self._waiting -= 1
-            self._door.unpark()
+            self._waiting[lane] -= 1
+            self._doors[lane].unpark()
 
-    async def _run(self, function: Callable[[], T]) -> T:
-        task = trio.lowlevel.current_task()
-        call = _Call(function, trio.lowlevel.current_trio_token(), task)
-        self._calls.put(call)
+    async def _run(self, function: Callable[[], T], lane: object) -> T:
+        call = _Call(function, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
+        with self._stirred:
+            self._lanes.setdefault(lane, deque()).append(call)
+            self._stirred.notify()
 
         def abort(_: Any) -> trio.lowlevel.Abort:
             # A call that has begun is finished: half a write is worse than a late cancellation.
@@ -87,12 +96,30 @@ class Worker:
 
     def close(self) -> None:
         """Let the thread end after the calls that wait."""
-        self._calls.put(None)
+        with self._stirred:
+            self._is_closed = True
+            self._stirred.notify()
         self._thread.join()
+
+    def _calls(self) -> Iterator[_Call]:
+        """The calls, by turns of their lanes, until the worker is closed and none is left."""
+        while True:
+            with self._stirred:
+                self._stirred.wait_for(lambda: self._lanes or self._is_closed)
+                if not self._lanes:
+                    return
+                lane, calls = next(iter(self._lanes.items()))
+                call = calls.popleft()
+            yield call
+            with self._stirred:
+                # Lanes that have filled during the call come first.
+                del self._lanes[lane]
+                if calls:
+                    self._lanes[lane] = calls
 
     def _loop(self) -> None:
         adopt_deep_stack()
-        while (call := self._calls.get()) is not None:
+        for call in self._calls():
             began = time.perf_counter()
             result = outcome.capture(call.function)
             self._timed(time.perf_counter() - began)

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from comity.gossip.gossip import topic_of
+from comity.gossip.libp2p_gossip import PROTOCOLS, GossipSettings
+from comity.gossip.libp2p_host import peer_id_of
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Handler, Peer, RequestError
+from comity.protocol.errors import TransportError
+from ears import Ear, until_heard
 from roads import DEADLINE_S, key_of, name_of, seed_of
 from studies import eventually
 
@@ -23,9 +29,9 @@ def answering(words: bytes) -> Handler:
     return handle
 
 
-async def started(nursery: trio.Nursery, name: str, coalition: bytes | None) -> Libp2pTransport:
+async def started(nursery: trio.Nursery, name: str, coalition: bytes | None, **more) -> Libp2pTransport:
     transport = Libp2pTransport(
-        seed_of(name), ["/ip4/127.0.0.1/tcp/0"], answering(b"first"), Random(1), coalition=coalition
+        seed_of(name), ["/ip4/127.0.0.1/tcp/0"], answering(b"first"), Random(1), coalition=coalition, **more
     )
     await nursery.start(transport.run)
     return transport
@@ -62,3 +68,32 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
     with pytest.raises(RequestError):
         await others[0].request(name_of("hub"), b"", timeout_s=0.2)
     assert name_of("north") not in second.connected()
+
+
+async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: trio.Nursery) -> None:
+    """`both` has the coalitions in the other order. `earlier` names none, as nodes of earlier releases."""
+    joined = {"hub": (FIRST, SECOND), "both": (SECOND, FIRST), "south": (SECOND,), "earlier": (FIRST,)}
+    nodes = {}
+    for name, (first, *others) in joined.items():
+        gossip = GossipSettings(topic_of(first), 10**18)
+        nodes[name, first] = await started(nursery, name, None if name == "earlier" else first, gossip=gossip)
+        for each in others:
+            nodes[name, each] = nodes[name, first].for_coalition(each, answering(b""))
+            await nursery.start(nodes[name, each].run)
+    for (name, coalition), transport in nodes.items():
+        peers = [n for n, c in nodes if c == coalition and n != name]
+        transport.set_peers([Peer(name_of(n), key_of(n), nodes[n, coalition].addresses) for n in peers])
+    sites = {key: SimpleNamespace(transport=transport) for key, transport in nodes.items()}
+    ears = {key: Ear(site, nursery) for key, site in sites.items()}
+
+    for coalition, other in ((FIRST, "earlier"), (SECOND, "south")):
+        await until_heard(sites["both", coalition], ears[other, coalition], coalition)
+        await until_heard(sites[other, coalition], ears["both", coalition], coalition + b"back")
+    assert all(each.payload.startswith(key[1]) for key, ear in ears.items() for each in ear.heard)
+    assert all(set(each.gossip.running.peer_topics) == {topic_of(key[1])} for key, each in nodes.items())
+    await until_heard(sites["both", FIRST], ears["hub", FIRST], FIRST + b"named")
+
+    # A member of one coalition that asks for the gossip of the other is turned away.
+    stranger = nodes["south", SECOND].for_coalition(FIRST, answering(b""))
+    with pytest.raises(TransportError, match="does not count this node"):
+        await stranger.gossip.host.new_stream(peer_id_of(key_of("hub")), PROTOCOLS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -76,7 +77,7 @@ async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> No
 
         def call(number: int) -> None:
             nonlocal most
-            most = max(most, worker._waiting)
+            most = max(most, worker.waiting)
             done.append(number)
 
         async with trio.open_nursery() as nursery:
@@ -86,3 +87,32 @@ async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> No
         assert most <= 3
     finally:
         worker.close()
+
+
+async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_each(
+    monkeypatch: Any,
+) -> None:
+    monkeypatch.setattr(worker_module, "WAITING_MAX", 8)
+    worker, go, done = Worker("test"), threading.Event(), []
+
+    def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
+        del core, peer, only
+        go.wait()
+        done.append(payload)
+        return payload
+
+    monkeypatch.setattr(service_module, "answer_peer", answered)
+    core: Any = Idle()
+    busy, quiet = Service(core, worker), Service(core, worker)
+    try:
+        async with trio.open_nursery() as nursery:
+            for number in range(12):
+                nursery.start_soon(busy.handle_request, f"peer {number}", b"busy")
+                nursery.start_soon(quiet.call, answered, core, b"local", "")
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(quiet.handle_request, "peer 0", b"vote")
+            await trio.testing.wait_all_tasks_blocked()
+            go.set()
+    finally:
+        worker.close()
+    assert (len(done), done.index(b"vote")) == (25, 2)

@@ -1,0 +1,90 @@
+"""Streams that begin with the id of their coalition, so that several coalitions can share a node's connections.
+
+The id is not a part of a protocol's name, because any peer can list the names that a host knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import trio
+from libp2p.abc import INetStream
+from libp2p.custom_types import StreamHandlerFn, TProtocol
+from libp2p.host.basic_host import BasicHost
+
+from comity.gossip.libp2p_host import HANDSHAKE_S, MembersSwarm, MuxedByteStream, PeerId
+from comity.gossip.libp2p_relay import direct, open_stream
+from comity.protocol.errors import TransportError
+
+NAMED_GOSSIP: Final = TProtocol("/comity/gossip/1.0.0")
+"""Streams that carry GossipSub after the id of their coalition."""
+ACCEPTED: Final = b"\x01"
+
+
+async def opening(pipe: MuxedByteStream, count: int) -> bytes:
+    """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
+    data = b""
+    with trio.move_on_after(HANDSHAKE_S):
+        while len(data) < count and (more := await pipe.read()):
+            data += more
+    return data
+
+
+async def name_coalition(pipe: MuxedByteStream, coalition: bytes) -> None:
+    """Say which coalition a new stream is for.
+
+    Raises:
+        TransportError: the peer does not accept the stream.
+    """
+    accepted = False
+    try:
+        await pipe.write(coalition)
+        accepted = await opening(pipe, len(ACCEPTED)) == ACCEPTED
+    finally:
+        if not accepted:
+            await pipe.abandon()
+    if not accepted:
+        raise TransportError("the peer does not count this node among the nodes of this coalition")
+
+
+class GossipHost:
+    """The host, as the GossipSub of one coalition sees it.
+
+    Each coalition has its own GossipSub and streams. A shared one would tell each peer of all topics.
+
+    Args:
+        is_first: whether it also has the streams that name no coalition. Nodes of earlier releases know only these.
+
+    Attributes:
+        handler: takes the streams of peers, while GossipSub runs.
+    """
+
+    def __init__(
+        self, host: BasicHost, swarm: MembersSwarm, coalition: bytes | None, *, is_first: bool
+    ) -> None:
+        self._host, self._swarm, self._coalition, self._is_first = host, swarm, coalition, is_first
+        self.handler: StreamHandlerFn | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._host, name)
+
+    def set_stream_handler(self, protocol: TProtocol, handler: StreamHandlerFn) -> None:
+        self.handler = handler
+        if self._is_first:
+            self._host.set_stream_handler(protocol, handler)
+
+    def remove_stream_handler(self, protocol: TProtocol) -> None:
+        self.handler = None
+        if self._is_first:
+            self._host.remove_stream_handler(protocol)
+
+    async def new_stream(self, peer_id: PeerId, protocols: Sequence[TProtocol]) -> INetStream:
+        """Open a stream of GossipSub. Raises: TransportError: the peer has none for this coalition."""
+        conn = direct(self._swarm, peer_id) or next(iter(self._swarm.get_connections(peer_id)), None)
+        named = [NAMED_GOSSIP] if self._coalition is not None else []
+        stream = await open_stream(conn, [*named, *(protocols if self._is_first else ())])
+        if self._coalition is not None and stream.get_protocol() == NAMED_GOSSIP:
+            await name_coalition(MuxedByteStream(stream), self._coalition)
+            stream.set_protocol(protocols[0])
+        return stream
