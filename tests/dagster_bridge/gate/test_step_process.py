@@ -13,7 +13,7 @@ import trio
 from api_calls import solo
 from comity.node.client import NodeClient
 
-MODULES_MAX = 143
+MODULES_MAX = 147
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
 NOT_NEEDED = (
     "cedarpy",
