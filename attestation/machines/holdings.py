@@ -137,6 +137,8 @@ class Holdings:
         self.acknowledged = Acknowledged()
         self.sets_aside: Callable[[bytes], bool] = lambda _: False
         """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
+        self.holder = ""
+        """The member whose node holds the records, if a node does."""
         self._news = News()
         self._governance: Governance | None = None
 
@@ -238,9 +240,16 @@ class Holdings:
         return self._judges[1]
 
     def governance(self) -> Governance | None:
-        """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived."""
+        """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
+
+        A former member still gets epochs, and no policies. It keeps the last governance that it holds.
+        """
         if self._governance is None and self._epochs:
-            self._governance = self.governance_at(self.epoch)
+            is_former = self.holder not in self.epoch.members and any(
+                self.holder in e.members for e in self._epochs
+            )
+            epochs = reversed(self._epochs) if is_former else [self.epoch]
+            self._governance = next(filter(None, map(self.governance_at, epochs)), None)
         return self._governance
 
     def judging_by(self, governance: Governance) -> Holdings:

@@ -70,6 +70,7 @@ class BaseCore(ABC):
         self.outbox: list[Outgoing] = []
         self.unsettled = Unsettled()
         self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
+        self.holdings.holder = identity.member
         for number, record in enumerate(epochs):
             # The genesis is in force at once, because the node needs an epoch to begin with.
             commits = _stored_commits(store, record.id) if number else ()

@@ -171,6 +171,11 @@ def test_a_dismissal_is_told_while_the_node_runs(here: Studies) -> None:
     eventually(lambda: any(line["event"] == "member_left" for line in here.lines))
     (left,) = eventually(lambda: [e for e in findings(north, "in study") if "--at-once" in e["command"]])
     assert "study is out: north.example is no member" in north.says("node", "status")
+    # A former member gets the later epochs, but not their policies.
+    site = here.site("later", policy({"*/pooled": "pooled"}))
+    institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
+    institute.comity("coalition", "join", site / "next.toml")
+    eventually(lambda: north.reader("study").status()["epoch"] == 2)
     north.make("secret_patients")
     with pytest.raises(NodeError, match="has dismissed this organization"):
         north.step("released")
