@@ -134,7 +134,7 @@ class GovernedStep(Course):
         self._look_at_inputs(context)
         if self.has_permit:
             require_sealed_between_ops(context, self.answer)
-            if self.withholds:
+            if self.withholds or self.answer.sealed:
                 self._check_types(context)
             self._begin_outputs(context)
         self.client.work_begins(context.log.warning)
@@ -317,11 +317,12 @@ class GovernedStep(Course):
         return not declared.issuperset(columns_in(value) or ())
 
     def _check_types(self, context: StepExecutionContext) -> None:
-        """Refuse outputs whose type's check would tell Dagster of values that the permit withholds."""
+        """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed."""
+        why = "may be written only in part" if self.withholds else "is sealed"
         for output in context.op_def.output_defs:
             if reports_values(output.dagster_type):
                 raise WriteRefused(
-                    f"the output of step {self.name} may be written only in part, and the check of its type"
+                    f"the output of step {self.name} {why}, and the check of its type"
                     f" {output.dagster_type.display_name} would report on the whole: annotate the output as a plain"
                     " pandas.DataFrame or pyarrow.Table",
                     [TermForm("type_reports_values", {"type": output.dagster_type.display_name})],

@@ -70,9 +70,6 @@ MISSING_ALLOWED: Final = "allow_missing_partitions"
 KEY_OF: Final = "comity/key_of"
 """Gives the keys of sealed files to a read outside of a run, such as that for an agent's extract."""
 
-"""Folder below the store's own folder, for values that pass between the ops of a graph. They are no assets, and
-Dagster's IO manager keeps them."""
-
 
 @dataclass(frozen=True, slots=True)
 class Reader:

@@ -38,7 +38,7 @@ _WORDS: Final = {
     "contradicted": "was shown to contradict another record of its author",
     "failed": "was found wrong",
     "marked": "was marked, because it was made from something that was found wrong,",
-    OUT_OF_DATE: "was put out of date by a withdrawal",
+    OUT_OF_DATE: "was put out of date by a change of a list",
     "rolled_back": "was rolled back",
 }
 

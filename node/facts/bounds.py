@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client.problems import Refused
+from comity.node.messages.escaping import word
 from comity.protocol.editions import BOUNDS, Edition, Excess, excess
 from comity.protocol.encoding import encode
 from comity.protocol.execution import Intent
@@ -58,3 +59,7 @@ def _hint(intent: Intent, edition: Edition) -> str:
             " wider limits; or make it in smaller parts"
         )
     return "make it in smaller parts: fewer assets or partitions in one step"
+
+
+def upgrade_hint(coalition: str) -> str:
+    return f"when all of its nodes run this release: comity coalition upgrade --coalition {word(coalition)}"

@@ -15,7 +15,7 @@ UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
     " the sensor run. Without Dagster, call Files.copy_approved"
 )
-OUT_OF_DATE_WORDS: Final = "it is out of date, because somebody has withdrawn since it was made"
+OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 
 
 def copy_ended(made: Actuation, member: str, state: str, reason: str) -> TermForm:

@@ -299,7 +299,7 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "version_out_of_date",
             "warning",
             "asset actuation",
-            "A list has excluded somebody since a version was made, and the period of the rule has ended.",
+            "A list has changed since a version was made. That counts as a withdrawal, and its period has ended.",
         ),
         LogEvent(
             "lists_not_compared",

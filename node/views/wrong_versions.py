@@ -150,9 +150,7 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
     member = row["member"]
     if record is not None and says_out_of_date(record.body):
         named = str(parameters.get("input", ""))
-        why = (
-            f"it was made from {_input_named(core, made, named)}" if named else "somebody has withdrawn since"
-        )
+        why = f"it was made from {_input_named(core, made, named)}" if named else "a list has changed since"
         return TermForm(
             OUT_OF_DATE, {"member": member}, message=f"{member} reports that it is out of date: {why}"
         )

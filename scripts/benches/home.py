@@ -21,10 +21,10 @@ from studies import BASE, policy
 WARMING = 20
 
 
-def found_own(member: Organization) -> None:
-    """Give a member a coalition of one, and a first version there."""
+def found_own(member: Organization, text: str) -> None:
+    """Give a member a coalition of one under a policy."""
     site = member.home.parent / "site"
-    (site / "policy.toml").write_text(policy({"*/inside/**": "internal"}))
+    (site / "policy.toml").write_text(text)
     (site / "policy.cedar").write_text(BASE)
     files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "own")
     member.comity("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
@@ -32,7 +32,6 @@ def found_own(member: Organization) -> None:
     member.comity("node", "status", "--until", "all", "--coalition", "own")
     automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
     member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
-    member.make(member.step("inside/patients"))
 
 
 def timed(client: NodeClient, asset: str, inputs: list[InputForm], outcome: str) -> float:
@@ -66,7 +65,8 @@ def main() -> None:
     load = os.getloadavg()[0]
     with founded_organizations() as members:
         own, *partners = members.values()
-        found_own(own)
+        found_own(own, policy({"*/inside/**": "internal"}))
+        own.make(own.step("inside/patients"))
         for each in partners:
             each.kill()
         client, read = NodeClient.of_home(own.home), [InputForm("inside/patients")]

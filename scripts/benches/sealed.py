@@ -15,9 +15,10 @@ import time
 from pathlib import Path
 
 from benches.figures import figure, lines, machine
+from benches.home import found_own
 from comity.node.client.key_forms import ciphers
-from organizations import Organization, founded_organizations
-from studies import BASE, policy
+from organizations import founded_organizations
+from studies import policy
 
 STEP = """
 import json, resource, sys, time, comity, numpy, pyarrow
@@ -37,22 +38,6 @@ else:
     print(json.dumps([time.perf_counter() - began, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024]))
 """
 KINDS = ("sealed", "clear")
-
-
-def found_own(member: Organization) -> None:
-    """Give a member a coalition of one that seals the assets below `sealed`."""
-    site = member.home.parent / "site"
-    (site / "policy.toml").write_text(
-        'sealed = ["secret"]\n' + policy({"*/sealed/**": "secret", "*/clear/**": "open"})
-    )
-    (site / "policy.cedar").write_text(BASE)
-    files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "own")
-    member.comity("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
-    member.comity("coalition", "join", site / "own")
-    member.comity("node", "status", "--until", "all", "--coalition", "own")
-    automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
-    member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
-    member.comity("node", "backup", site / "backup")
 
 
 def bare_s(file: Path) -> float:
@@ -78,7 +63,8 @@ def main() -> None:
     load, taken = os.getloadavg()[0], dict[str, list[float]]()
     with founded_organizations() as members:
         own, *partners = members.values()
-        found_own(own)
+        found_own(own, 'sealed = ["secret"]\n' + policy({"*/sealed/**": "secret", "*/clear/**": "open"}))
+        own.comity("node", "backup", own.home.parent / "backup")
         for each in partners:
             each.kill()
         store = own.home.parent / "store"

@@ -191,7 +191,7 @@ def estimate(clinic: Organization, institute: Organization) -> None:
     say("The clinic's officer approves with a key of their own. The same step goes on, and makes:", f"{rows}")
     seen = (institute.path / "columns.txt").read_text()
     require(seen == "sex days", f"the institute gets sex and days alone, and not {seen}")
-    keys = clinic.ask("comity uses released", "institute.example/automation/dagster got the keys")
+    keys = clinic.ask("comity uses released", "institute.example/automation/dagster was given the keys")
     say("The step has opened the copy with a key from the clinic's node. That is on record:", keys)
 
 

@@ -89,7 +89,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
         "by one vote (quorum 1): clinic.example execute",
         "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
         "needs an approval by somebody who holds data-protection-officer",
-        "got the keys of 1 version under a permit",
+        "was given the keys of 1 version under a permit",
         "Level: re-judged",
         "Rows that follow from the records: 4 of 4 rows",
     ):

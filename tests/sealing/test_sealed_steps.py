@@ -61,7 +61,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     assert in_clear(here.place) == []
     assert study.pool().equals(table())
     assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.holders()
-    assert f"{INSTITUTE}/{AUTOMATION} got the keys of 1 version under a permit" in north.says(
+    assert f"{INSTITUTE}/{AUTOMATION} was given the keys of 1 version under a permit" in north.says(
         "uses", "released"
     )
 
@@ -122,7 +122,15 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         def own():
             return table().to_csv(here.place / "own.csv")
 
-        return [patients, released, has_rows, text, own]
+        told = dg.DagsterType(
+            lambda _, value: dg.TypeCheck(success=True, description=value.to_csv()), name="Told"
+        )
+
+        @dg.asset(key=["drafts", "typed"], dagster_type=told)
+        def typed():
+            return table()
+
+        return [patients, released, has_rows, text, own, typed]
 
     base, listed = study.north.home / "data", assets()
     manager = GovernedFilesIOManager(base=str(base), home=str(study.north.home))
@@ -143,6 +151,8 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
     assert (f"{NORTH}/node/n1", "check", 1) in study.holders()
     assert "only tables are sealed" in str(failure(run("drafts/text"), "drafts__text"))
     assert "would write it in clear" in str(failure(run("drafts/own"), "drafts__own"))
+    assert MARKER not in str((checked := run("drafts/typed")).all_events)
+    assert "is sealed, and the check of its type" in str(failure(checked, "drafts__typed"))
     assert study.north.comity("key", "seal", base)["problems"] == []
     (base / ".intermediate/older").write_bytes(b"a pickle")
     assert "values of graphs in clear" in study.north.says("key", "seal", base, status=1)

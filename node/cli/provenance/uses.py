@@ -113,7 +113,7 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
             each["worker"]
         )
         out.print(
-            f"{who} got the keys of {counted(each['versions'], 'version')} {_FOR[each['role']]}, the last at"
+            f"{who} was given the keys of {counted(each['versions'], 'version')} {_FOR[each['role']]}, the last at"
             f" {when(each['last'])}."
         )
     _say_unknown(out, said["unknown"])

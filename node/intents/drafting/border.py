@@ -27,6 +27,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
+from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.versions import lineage_problem, require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
@@ -267,7 +268,7 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
             "crossing_not_possible",
             f"{asset} is derived from data that {core.name} has no record of, and its rules cannot take them in yet",
             409,
-            f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}",
+            upgrade_hint(core.name),
         )
     if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
         require_periods_known(core)

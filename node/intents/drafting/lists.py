@@ -21,6 +21,7 @@ from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.unconfirmed import waiting
 from comity.node.facts.versions import was_in_audit_mode
 from comity.node.intents.drafting.authorities import realm_foreseen
@@ -104,10 +105,7 @@ def require_periods_known(core: Core) -> None:
     """
     if core.holdings.edition < Edition.FOURTH:
         said = f"a rule with `{PERIOD}` applies to these data, and the rules of {core.name} cannot put them out of date"
-        hint = (
-            f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}"
-        )
-        raise Refused("crossing_not_possible", said, 409, hint)
+        raise Refused("crossing_not_possible", said, 409, upgrade_hint(core.name))
 
 
 def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obligation | TermForm]) -> None:

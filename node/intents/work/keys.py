@@ -28,6 +28,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
+from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import (
     has_lapsed,
@@ -44,7 +45,6 @@ from comity.node.home.home import Home
 from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret_named
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import starts
-from comity.node.messages.escaping import word
 from comity.protocol.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Ask, Intent, Permit, ShareRelease
@@ -105,8 +105,7 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
             said = (
                 f"policy seals {named_here(core, asset)}, and members of {holder.name} may not know sealing"
             )
-            upgrade = f"comity coalition upgrade --coalition {word(holder.name)}"
-            raise Refused("sealing_unready", said, hint=f"when all of its nodes run this release: {upgrade}")
+            raise Refused("sealing_unready", said, hint=upgrade_hint(holder.name))
     require_attested(sealed, recipient)
     with _sealing():
         secret = sealing_secret(home)

@@ -68,7 +68,7 @@ def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
     made = held_version(core, version)
     body, is_own = made.body, made.member == core.identity.member
     if not is_own or (place == EXCHANGE and not _may_have_copies(core, made)):
-        _WITHOUT_COPIES.setdefault(core, set()).update(() if is_own and place != EXCHANGE else (version,))
+        _WITHOUT_COPIES.setdefault(core, set()).add(version)
         return None
     is_governed = any(governs(each, body.asset) for each in core.coalitions.present())
     may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, made))

@@ -33,7 +33,7 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -425,6 +425,23 @@ class AssetFolder:
 def sidecar_of(path: Path) -> Path:
     """The path of a file's sidecar."""
     return path.with_name(path.name + SIDECAR_ENDING)
+
+
+def files_below(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
+    """The files below a folder, but not in folders with some names. Raises: FileError: a folder cannot be listed."""
+
+    def refuse(exc: OSError) -> None:
+        raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
+
+    for folder, folders, names in os.walk(root, onerror=refuse):
+        folders[:] = sorted(name for name in folders if name not in left_out)
+        yield from (Path(folder, name) for name in sorted(names))
+
+
+def beside_sidecars(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
+    """The paths below a folder that have a sidecar, as `files_below` finds them."""
+    sidecars = (each for each in files_below(root, left_out) if each.name.endswith(SIDECAR_ENDING))
+    return (each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in sidecars)
 
 
 def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:

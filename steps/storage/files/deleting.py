@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -11,9 +10,9 @@ from comity.node.client import NodeClient
 from comity.node.client.governance_forms import DeletionForm, OldVersion
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
-    SIDECAR_ENDING,
     VERSIONS_FOLDER,
     actuation_beside,
+    beside_sidecars,
     results_folder,
     sidecar_of,
     unfinished,
@@ -94,7 +93,7 @@ def old_files(
     for version in sorted(old.values(), key=key_of):
         of_slot.setdefault(key_of(version)[:2], []).append(OldFiles(version))
     seen: set[tuple[str, str]] = set()
-    for path in _beside_sidecars(root):
+    for path in beside_sidecars(root):
         key = _key_at(path)
         for each in of_slot.get(key[:2], ()) if key is not None else ():
             seen.add(key_of(each.version)[:2])
@@ -105,15 +104,6 @@ def old_files(
             if result.is_file() and (*key_of(each.version)[:2], each.version.digest) not in waiting:
                 each.results.append(result)
     return [each for slot in sorted(seen) for each in of_slot[slot]]
-
-
-def _beside_sidecars(root: Path) -> Iterator[Path]:
-    def refuse(exc: OSError) -> None:
-        raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
-
-    for folder, _, names in os.walk(root, onerror=refuse):
-        sidecars = sorted(name for name in names if name.endswith(SIDECAR_ENDING))
-        yield from (Path(folder, name.removesuffix(SIDECAR_ENDING)) for name in sidecars)
 
 
 def _key_at(path: Path) -> Key | None:

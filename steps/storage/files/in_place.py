@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,10 +21,13 @@ from comity.protocol.sealing import MAGIC, Heading, secret_id
 from comity.protocol.sidecar import decode_sidecar
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
-    SIDECAR_ENDING,
+    NEXT_FOLDER,
+    RESULTS_FOLDER,
     VERSIONS_FOLDER,
     AssetFolder,
     actuation_beside,
+    beside_sidecars,
+    files_below,
     kept_versions,
     read_file,
     read_sidecar,
@@ -39,7 +42,7 @@ from comity.steps.storage.exchange.shared_locations import location
 from comity.steps.storage.generations import made_in
 from comity.steps.storage.port import FileError
 
-_BESIDE: Final = (VERSIONS_FOLDER, ".next", ".results")
+_BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
 """Folders whose files belong to a file above them."""
 
 _PICKLE_BYTES: Final = 256
@@ -75,7 +78,11 @@ class Sealer:
         """
         where = location("the place", place)
         bucket = BucketExchange(where) if "://" in where else None
-        names = list(bucket.names()) if bucket else [str(each) for each in _with_sidecars(_folder(where))]
+        names = (
+            list(bucket.names())
+            if bucket
+            else [str(each) for each in beside_sidecars(_folder(where), _BESIDE)]
+        )
         for number, name in enumerate(names):
             told("sealing", number, len(names))
             with _noted(self.done):
@@ -153,7 +160,7 @@ def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
 def _require_no_values(root: Path) -> None:
     """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
     folder = root / INTERMEDIATE_FOLDER
-    if folder.is_dir() and any(_is_clear(each, _PICKLE_BYTES) for each in _files(folder, beside=True)):
+    if folder.is_dir() and any(_is_clear(each, _PICKLE_BYTES) for each in files_below(folder)):
         raise FileError(
             f"{folder} has values of graphs in clear, maybe sealed data: delete it between two runs"
         )
@@ -163,20 +170,6 @@ def _folder(where: str) -> Path:
     if not Path(where).is_dir():
         raise ConfigError(f"{where} is not a folder: name the `base` of your store, or an exchange")
     return Path(where)
-
-
-def _files(root: Path, *, beside: bool) -> Iterator[Path]:
-    def fail(exc: OSError) -> None:
-        raise ConfigError(f"{exc.filename} cannot be listed: {exc.strerror}")
-
-    for folder, folders, names in os.walk(root, onerror=fail):
-        folders[:] = sorted(name for name in folders if beside or name not in _BESIDE)
-        yield from (Path(folder, name) for name in sorted(names))
-
-
-def _with_sidecars(root: Path) -> Iterator[Path]:
-    sidecars = (each for each in _files(root, beside=False) if each.name.endswith(SIDECAR_ENDING))
-    return (each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in sidecars)
 
 
 def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
@@ -214,9 +207,7 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
         ConfigError: there is no such folder.
     """
     done = Changed()
-    paths = [
-        each for each in _files(_folder(place), beside=True) if not each.name.endswith((".part", ".partial"))
-    ]
+    paths = [each for each in files_below(_folder(place)) if not each.name.endswith((".part", ".partial"))]
     for number, path in enumerate(paths):
         told("unsealing", number, len(paths))
         with _noted(done), alone_in(path.parent):
