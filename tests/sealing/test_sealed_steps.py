@@ -277,8 +277,11 @@ def test_only_sealing_needs_a_new_cryptography(here, monkeypatch):
     study = sealed_study(here)
     monkeypatch.setitem(sys.modules, "cryptography.cobblestone", None)
     make("summary", table(), **study.of(study.north))
-    with pytest.raises(comity.StepRefused, match="cryptography>=50"):
-        study.release()
+    with (
+        pytest.raises(comity.StepRefused, match="cryptography>=50"),
+        comity.step(outputs=["released"], **study.of(study.north)),
+    ):
+        pytest.fail("the work has begun")
 
 
 def test_what_a_killed_step_has_staged_replaces_no_version_with_equal_plaintext(here):

@@ -45,8 +45,12 @@ def here():
 
 def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here, tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
+    monkeypatch.setattr("comity.node.upkeep.FOLLOW_EVERY_S", 0.5)
     study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
     north, institute, ours = study.north, study.institute, study.of(study.north)
+    # Gossip may or may not tell the clinic of the institute's versions.
+    file = Home(institute.home).config
+    write_config(file, replace(read_config(file), gossip=False), replace=True)
     here.found("home", [north], 'sealed = ["health"]\n' + policy({"*/**": "health"}), WITHDRAWALS)
     here.found("study", [north, institute], IN_STUDY)
     north.comity("node", "backup", study.backup)
@@ -59,9 +63,10 @@ def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys
     version = copy("cohort", "released", **ours).versions[0].record
     assert (study.shared / f"{RELEASED}.parquet").read_bytes().startswith(MAGIC)
     assert in_clear(here.place) == []
+    # A later request for `pooled` would bring its version to the clinic.
+    permitted, check = institute.step("pooled", RELEASED), Recipient(Unwrapper().public)
     assert study.pool().equals(table())
     assert {role for _, role, _ in study.holders()} == {"write", "permit"}
-    permitted, check = institute.step("pooled", RELEASED), Recipient(Unwrapper().public)
     assert keys_for(institute, permitted)
     assert north.bridge.keys(KeysForm(check, to_check=version)).wrapped
 
