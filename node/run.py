@@ -25,6 +25,7 @@ from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.socket_server import serve_on_socket
+from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.invitations import Hosting, Invitations
 from comity.node.coalition.reach_notes import reach_of, write_note
@@ -411,6 +412,7 @@ class _Node:
             nursery.start_soon(self._notify, notifier)
         nursery.start_soon(part.upkeep.follow)
         nursery.start_soon(part.upkeep.follow_periods)
+        nursery.start_soon(carry, service)
         nursery.start_soon(self._witness, part.witnessing)
 
     async def _witness(self, witnessing: Witnessing) -> None:

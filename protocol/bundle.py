@@ -23,7 +23,13 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Ask, Intent
 from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import Digest
-from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX, RECORD_BYTES_MAX
+from comity.protocol.limits import (
+    BUNDLE_BYTES_MAX,
+    BUNDLE_RECORDS_MAX,
+    BUNDLE_TARGETS_MAX,
+    EPOCHS_MAX,
+    RECORD_BYTES_MAX,
+)
 from comity.protocol.records import DecodedRecord, R
 from comity.protocol.relied import relied_on
 
@@ -36,7 +42,7 @@ class BundleForm(Form, frozen=True, forbid_unknown_fields=True):
     v: Literal[1]
     coalition: Digest
     targets: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=BUNDLE_TARGETS_MAX)]
-    epochs: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(min_length=1, max_length=4_096)]
+    epochs: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(min_length=1, max_length=EPOCHS_MAX)]
     records: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(max_length=BUNDLE_RECORDS_MAX)]
 
 

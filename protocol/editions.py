@@ -31,6 +31,7 @@ from comity.protocol.limits import (
     SIGNING_S_MAX,
     VOTE_BYTES_MAX,
 )
+from comity.protocol.vouchers import RecognisedEpoch, Voucher
 
 
 class Edition(enum.IntEnum):
@@ -46,7 +47,7 @@ class Edition(enum.IntEnum):
     """Evidence of devices is read as their makers mean it: longer chains, the host's data, and unknown firmware.
 
     Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
-    Authors and reviewers of code follow from signed records."""
+    Authors and reviewers of code follow from signed records. A coalition can recognise another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,17 +145,22 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
         case Transition():
             yield Excess("to", body.type == "cross" or body.to is not None, third)
         case Policy():
-            tables = [[column.name for column in rule.columns] for rule in body.assets]
-            for names in (*tables, *(purpose.columns for purpose in body.purposes)):
-                yield from _of_columns(names, bounds)
-            named = max((len(rule.column_classes) for rule in body.assets), default=0)
-            yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
-            yield Excess(
-                "each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH
-            )
-            yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
+            yield from _of_policy(body, edition)
+        case Voucher() | RecognisedEpoch():
+            yield Excess("recognises", 1, edition >= Edition.FOURTH)
         case _:
             return
+
+
+def _of_policy(body: Policy, edition: Edition) -> Iterator[Excess]:
+    tables = [[column.name for column in rule.columns] for rule in body.assets]
+    for names in (*tables, *(purpose.columns for purpose in body.purposes)):
+        yield from _of_columns(names, BOUNDS[edition])
+    named = max((len(rule.column_classes) for rule in body.assets), default=0)
+    yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
+    yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
+    yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
+    yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
 
 
 def _of_class(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:

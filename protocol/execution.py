@@ -86,18 +86,26 @@ class ColumnNote(Form, frozen=True):
     sources: Columns = ()
 
 
+class Vouched(Form, frozen=True):
+    """The state of some versions in a recognised coalition, with its names for owners and classes."""
+
+    coalition: Digest
+    state: GovernanceState
+
+
 class Crossing(Form, frozen=True):
     """Data that an output is made from, and that only another coalition of the writer has records of.
 
     `origin` names the versions to the writer alone. `state` is their governance state by the writer's own word. `asset`
     is present if the writer makes the data, and a policy of this coalition covers their name. `marked` says that
-    something which they were made from was found wrong.
+    something which they were made from was found wrong. `vouched` is what a recognised coalition is to say of them.
     """
 
     origin: Digest
     state: GovernanceState
     asset: AssetId | None = None
     marked: bool = False
+    vouched: Vouched | None = None
 
 
 class ItemClass(Form, frozen=True):

@@ -29,7 +29,9 @@ from comity.protocol.limits import (
     RECORD_BYTES_MAX,
     RELIED_MAX,
     VOTED_MAX,
+    VOUCHED_MAX,
 )
+from comity.protocol.vouchers import ToVouch, VoucherStatement
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 _Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=RELIED_MAX * 2)]
@@ -128,7 +130,7 @@ class OfferFrame(Form, frozen=True, tag="offer", tag_field="frame"):
 
 
 class RecordsFrame(Form, frozen=True, tag="records", tag_field="frame"):
-    """The answer to fetch, head, offer and ask_challenge. The answer to an offer has no records."""
+    """The answer to fetch, head, offer, ask_challenge and ask_voucher. The answer to an offer has no records."""
 
     records: _Records = ()
 
@@ -211,6 +213,17 @@ class KeysFrame(Form, frozen=True, tag="keys", tag_field="frame"):
     wrapped: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)]
 
 
+class AskVoucherFrame(Form, frozen=True, tag="ask_voucher", tag_field="frame"):
+    """Please sign this statement. `crossings` are behind its entries, in their order.
+
+    `records` are those that the other node may lack for its checks.
+    """
+
+    statement: VoucherStatement
+    crossings: Annotated[tuple[ToVouch, ...], msgspec.Meta(max_length=VOUCHED_MAX)]
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -229,6 +242,7 @@ Request: TypeAlias = (
     | AskChallengeFrame
     | CosignFrame
     | AskKeysFrame
+    | AskVoucherFrame
 )
 Answer: TypeAlias = (
     VoteFrame

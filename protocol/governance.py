@@ -38,6 +38,7 @@ from comity.protocol.limits import (
     OWNER_RULES_BYTES_MAX,
     PATTERNS_MAX,
     POLICIES_MAX,
+    RECOGNITIONS_MAX,
     SALT_BYTES,
     SCOPES_MAX,
     STRING_BYTES_MAX,
@@ -214,6 +215,23 @@ class Release(Form, frozen=True):
             raise ValueError("each_version needs approvals: name the class of authority that approves")
 
 
+class Recognition(Form, frozen=True):
+    """Another coalition whose vouchers count here. The first five fields are those of its roots.
+
+    `classes` translates its classes of data and of columns. `tier` is the highest tier that rules see for its data.
+    The recognition ends at `not_after`, unless that is 0.
+    """
+
+    coalition: Digest
+    epoch_number: Natural
+    epoch: Digest
+    name: ShortText
+    made: Timestamp
+    tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
+    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(max_length=1_024)] = {}  # noqa: RUF012  # msgspec copies it
+    not_after: Timestamp = 0
+
+
 class Policy(Form, frozen=True):
     """A bundle: Cedar rules, and the classification that they refer to.
 
@@ -221,7 +239,8 @@ class Policy(Form, frozen=True):
     if it found the intent or its inputs good. `observers` are members whose failed checks count against assets that
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
     who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
-    versions are encrypted. `critical` then names that field, so that a node which does not know it rejects the policy.
+    versions are encrypted. `recognises` are the coalitions whose vouchers count. `critical` names each of these two
+    fields that is not empty, so that a node which does not know it rejects the policy.
     """
 
     salt: Salt
@@ -235,6 +254,7 @@ class Policy(Form, frozen=True):
     sentences: Annotated[dict[ShortText, ShortText], msgspec.Meta(max_length=256)] = {}  # noqa: RUF012  # msgspec copies it
     releases: Annotated[tuple[Release, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
+    recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

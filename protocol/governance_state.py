@@ -25,7 +25,8 @@ class GovernanceState(Form, frozen=True):
     until they release it. `tier` is the trust tier of the context that made the data. `restrictions` are the
     obligations under which the data and its inputs were made. `column_classes` are the classes of its columns; editions
     before the third leave them out. From tier 2 on, votes and permits have `context_key`, the key that has to sign the
-    output. The state of the output itself does not.
+    output. The state of the output itself does not. `vouched` says that the data were made only from data for which
+    recognised coalitions had vouched at that time.
     """
 
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]
@@ -38,3 +39,4 @@ class GovernanceState(Form, frozen=True):
     restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     column_classes: Annotated[tuple[ClassedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     context_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    vouched: bool = False

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, Literal, TypeAlias
 
-from comity.protocol import accountability, execution, governance
+from comity.protocol import accountability, execution, governance, vouchers
 from comity.protocol.encoding import Form
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, BODY_BYTES_MAX, VOTE_BYTES_MAX
 
@@ -150,6 +150,7 @@ _TABLE: Final = (
     _kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
           "submitted signed_again revocable"),
     _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
+    _kind(17, "recognised_epoch", vouchers.RecognisedEpoch, "adverse", "node"),
     # Execution
     _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
     _kind(33, "observation", execution.Observation, "by_outcome", "any",
@@ -178,6 +179,7 @@ _TABLE: Final = (
     _kind(45, "transition", execution.Transition, "favourable", "organization",
           "submitted signed_again revocable", log="governance"),
     _kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
+    _kind(47, "voucher", vouchers.Voucher, "favourable", "node", "revocable", depends_on="epochs"),
     # Accountability
     _kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
     _kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),

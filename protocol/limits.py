@@ -43,7 +43,7 @@ NAME_BYTES_MAX: Final = 255
 
 # Membership
 MEMBERS_MAX: Final = 13
-"""A scope up to 13 judges whole; a larger one elects a council of 7 to 13."""
+"""Every member judges every ask. More organizations form several coalitions, which recognise each other."""
 NODES_PER_MEMBER_MAX: Final = 8
 """Nodes of one member that others connect to, by its newest certificates. Further nodes cost the others nothing."""
 SIGNING_S_MAX: Final = 30 * 24 * 3_600
@@ -118,6 +118,18 @@ KEYS_MAX: Final = 1_024
 """Versions whose keys one request asks for. The writer checks them in about a second, and does not vote meanwhile."""
 SIGNED_NOTE_BYTES_MAX: Final = 4_096
 """A signature of the largest suite foreseen, as on records."""
+
+# Recognition
+RECOGNITIONS_MAX: Final = 32
+"""Coalitions that one policy recognises: as many as a state has owners."""
+VOUCHER_S: Final = 24 * 3_600
+"""The longest life of a voucher. A version that is found wrong stops counting above after this time at the latest."""
+VOUCHED_MAX: Final = 1_024
+"""Versions that one voucher covers. A member checks them in about a second, and does not vote meanwhile."""
+ONWARD_MAX: Final = 256
+"""Further crossings that one voucher allows: 16 for each member of the coalition above."""
+EPOCHS_MAX: Final = 4_096
+"""Epochs of a chain that a bundle or a voucher names: one change a day for eleven years."""
 
 # Reach
 ADDRESSES_MAX: Final = 16

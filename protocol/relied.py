@@ -1,4 +1,4 @@
-"""The records that an ask relies on: those that it names, and the lineage of its intent's inputs.
+"""The records that an ask relies on: those that it names, its vouchers' epochs, and the lineage of its inputs.
 
 The lineage of an input holds the records that check it: its actuation and start, the permit with its votes, the
 permit's intent, and the actuations that the same work made the input from.
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from comity.protocol.encoding import Form
 from comity.protocol.execution import Actuation, Ask, Intent, Permit
 from comity.protocol.records import DecodedRecord, R
+from comity.protocol.vouchers import Voucher
 
 
 def lineage_of(
@@ -57,6 +58,11 @@ def relied_on(
     named = {i: find(i) for i in ask.relied}
     held = {i: record for i, record in named.items() if record is not None}
     missing = named.keys() - held.keys()
+    chains = {
+        i: find(i) for each in held.values() if isinstance(each.body, Voucher) for i in each.body.epochs
+    }
+    held |= {i: record for i, record in chains.items() if record is not None}
+    missing |= chains.keys() - held.keys()
     if ask.lineage and intent is not None and isinstance(intent.body, Intent):
         lineage, lacking = lineage_of(intent.body.inputs(), find)
         held |= lineage

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import pairwise
 from typing import Any, Literal, TypeAlias
 
@@ -24,6 +25,7 @@ from comity.attestation.judgement.adverse import authorities_of_inputs
 from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
 from comity.attestation.judgement.judge import code_counted, judge
 from comity.attestation.judgement.lineage import Certificates, actuation_problem
+from comity.attestation.judgement.recognition import Vouching, vouchings
 from comity.attestation.judgement.reporting_rights import links_above
 from comity.attestation.judgement.reviews import Counted
 from comity.attestation.judgement.tally import is_superseded, refusal_problem
@@ -77,6 +79,7 @@ class Report:
         targets: a description of each target: kind, asset, partition, outcome, and the epoch of its decision.
         members_changed: the epochs after the one that the roots pin, if they changed the members or their keys.
         crossed_into: assets that are also made from data of another coalition, on their writer's word.
+        vouched: what the quorums of recognised coalitions have vouched for. Empty at the level `signed`.
         notes: facts that are not errors, but that a reader may want to ask the coalition about.
     """
 
@@ -92,6 +95,7 @@ class Report:
     notes: tuple[str, ...] = ()
     members_changed: tuple[MembersChanged, ...] = ()
     crossed_into: tuple[str, ...] = ()
+    vouched: tuple[Vouching, ...] = ()
 
 
 def _untold(stage: str, done: int, total: int) -> None:
@@ -125,6 +129,8 @@ def verify_bundle(
     _check_slots(held, carrying)
     rejudged, why = _rejudge(held, carrying, holdings, epochs, engines, told)
     code = {} if why else _code_behind(bundle.targets, held, holdings, epochs)
+    made = only(Actuation, map(held.get, sorted(carrying)))
+    vouched = [] if why else _vouched(made, held, holdings)
     return Report(
         level="signed" if why else "re-judged",
         coalition=bundle.coalition,
@@ -138,7 +144,8 @@ def verify_bundle(
         ),
         notes=tuple(_notes((held[i].body for i in carrying), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
-        crossed_into=tuple(sorted(_crossed_into((held[i].body for i in carrying), held))),
+        crossed_into=tuple(sorted(_crossed_into(made, held, vouched))),
+        vouched=tuple(each for _, each in vouched),
     )
 
 
@@ -183,13 +190,39 @@ def counted_by(cases: Iterable[Case]) -> list[Counted]:
     return found
 
 
-def _crossed_into(carrying: Iterable[Form], held: Mapping[bytes, AnyRecord]) -> set[str]:
-    made = {(body.intent, body.asset) for body in carrying if isinstance(body, Actuation)}
-    intents = {intent for intent, _ in made}
-    crossed = {
-        (i, group.asset) for i in intents for group in held[i].as_a(Intent).body.classes if group.crossings
+def _vouched(
+    made: Iterable[VerifiedRecord[Actuation]], held: Mapping[bytes, AnyRecord], holdings: Holdings
+) -> list[tuple[bytes, Vouching]]:
+    """The vouchers under which data crossed into some versions, each with the id of the version's intent."""
+    found: list[tuple[bytes, Vouching]] = []
+    governance_at = cache(lambda epoch: holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH)))
+    for permit_id, asset in sorted({(each.body.permit, each.body.asset) for each in made}):
+        permit = held[permit_id].as_a(Permit).body
+        groups = [each for each in held[permit.intent].as_a(Intent).body.classes if each.asset == asset]
+        origins = {each.origin for group in groups for each in group.crossings if each.vouched}
+        if origins and (governance := governance_at(permit.epoch)) is not None:
+            said = vouchings(permit, groups, held.get, governance)
+            found += (
+                (permit.intent, each) for each in said if each.asset == asset and origins & {*each.origins}
+            )
+    return sorted(found, key=lambda each: (each[1].asset, each[1].by.record.body.not_after))
+
+
+def _crossed_into(
+    made: Iterable[VerifiedRecord[Actuation]],
+    held: Mapping[bytes, AnyRecord],
+    vouched: Iterable[tuple[bytes, Vouching]],
+) -> set[str]:
+    """The assets among some versions that have a crossing without a voucher."""
+    assets = {(each.body.intent, each.body.asset) for each in made}
+    covered = {(intent, each.asset, origin) for intent, each in vouched for origin in each.origins}
+    return {
+        group.asset
+        for i in {intent for intent, _ in assets}
+        for group in held[i].as_a(Intent).body.classes
+        if (i, group.asset) in assets
+        and any((i, group.asset, c.origin) not in covered for c in group.crossings)
     }
-    return {asset for _, asset in made & crossed}
 
 
 def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembersChanged]:

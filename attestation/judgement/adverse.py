@@ -5,7 +5,7 @@ blocks nobody.
 
 - The issuer of a credential, or the holder that delegated it, can revoke it.
 - The writer, an owner, or an observer that policy names can report a failed check.
-- A proof of misbehaviour needs no trust in its author.
+- A proof of misbehaviour, or a newer epoch of a recognised coalition, needs no trust in its author.
 
 Spec: docs/spec/decision.md section 3.
 """
@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from comity.attestation.authority.findings import Finding, refuse, short, version_named
+from comity.attestation.authority.recognised import is_replaced_by
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.judgement.reporting_rights import (
@@ -37,7 +38,8 @@ from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.outcome import Parameter
 from comity.protocol.state import ORGANIZATION, TAKING_BACK, number_key
 from comity.protocol.tickets import is_second_run, ticket_named
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.vouchers import RecognisedEpoch, Voucher
 
 _LAPSING: Final = kinds_with("lapses")
 _REVOCABLE: Final = kinds_with("revocable")
@@ -162,7 +164,7 @@ def weigh_adverse(
     # with reports about its own vote.
     reported = {i for i, r in relied.items() if isinstance(r.body, Actuation | Observation)} | {intent.id}
     effects = _Effects()
-    places = _Places(relied.values())
+    places, vouchers = _Places(relied.values()), only(Voucher, relied.values())
     under = authorities_of_inputs(relied, everything.get)
     # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
     whole = {**{r.id: r for r in candidates}, **relied}
@@ -180,6 +182,8 @@ def weigh_adverse(
                 continue
             if is_a(record, Misbehaviour):
                 hit = _prove(record, relied, ask, effects)
+            elif is_a(record, RecognisedEpoch):
+                hit = _replace(record, vouchers, relied, effects, t)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
                 hit = _count(record, subjects, everything, speakers, effects, t)
@@ -385,6 +389,25 @@ def _prove(
                 effects.against[ask.body.intent] = (*told, finding)
                 hit = True
     return hit
+
+
+def _replace(
+    later: VerifiedRecord[RecognisedEpoch],
+    vouchers: Iterable[VerifiedRecord[Voucher]],
+    relied: Mapping[bytes, AnyRecord],
+    effects: _Effects,
+    t: int | None,
+) -> bool:
+    """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck."""
+    ended = [
+        each.id
+        for each in vouchers
+        if each.id not in effects.struck
+        and each.body.statement.epoch in later.header.subject
+        and is_replaced_by(each.body, later.body, relied.get, t)
+    ]
+    effects.struck.update(dict.fromkeys(ended, "superseded"))
+    return bool(ended)
 
 
 def _second_run(

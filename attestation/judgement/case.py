@@ -18,7 +18,7 @@ from comity.protocol.editions import Edition
 from comity.protocol.encoding import Form
 from comity.protocol.execution import Ask, ClassJudgement, Intent
 from comity.protocol.extracts import source_of
-from comity.protocol.governance import AssetRule, Policy, Taxonomy
+from comity.protocol.governance import AssetRule, Policy, Recognition, Taxonomy
 from comity.protocol.identifiers import Code, Digest, Natural, pattern_matches
 from comity.protocol.outcome import Need, Outcome
 from comity.protocol.verified import AnyRecord, VerifiedRecord
@@ -77,6 +77,14 @@ class Governance:
         """Whether a policy in force has a rule for an asset."""
         return any(bundle.rule_for(asset) is not None for bundle in self.bundles)
 
+    def recognitions(self, t: int) -> dict[bytes, Recognition]:
+        """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
+        policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
+        first: dict[bytes, Recognition] = {}
+        for each in (each for policy in policies for each in policy.recognises):
+            first.setdefault(each.coalition, each)
+        return {i: each for i, each in first.items() if not 0 < each.not_after <= t}
+
 
 @dataclass(frozen=True, slots=True)
 class Grants:
@@ -115,6 +123,7 @@ class Case:
         known: records that vouch for keys and that an ask need not name, by id.
         links: the credentials above the keys of persons and agents among the candidates, by id.
         granted: suppositions of a dry run; empty in every vote.
+        foreseen: the entries of crossings whose vouchers a dry run expects; empty in every vote.
     """
 
     governance: Governance
@@ -125,6 +134,7 @@ class Case:
     known: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     granted: Grants = Grants()
+    foreseen: frozenset[bytes] = frozenset()
 
     def speakers(self) -> Speakers:
         """The facts that decide whether a report counts."""

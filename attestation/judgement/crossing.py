@@ -1,24 +1,39 @@
 """Crossings: data that an output is made from, and that only another coalition of its writer has records of.
 
-Voters cannot check a crossing. It is the writer's own word, so it can only add to what they demand: owners, classes and
-restrictions. Rules see it with tier 0 and weight 0, unless the writer is the only member.
+A crossing is the writer's own word, so it can only add to what voters demand: owners, classes and restrictions. Rules
+see it with tier 0 and weight 0, unless the writer is the only member, or a recognised coalition vouches for it.
 
-Spec: docs/spec/crossing.md section 2.
+Spec: docs/spec/crossing.md section 2, and docs/spec/recognition.md section 4.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 
-from comity.attestation.authority.findings import Finding, refuse, short
+from comity.attestation.authority.findings import Finding, defer, refuse, short
 from comity.attestation.judgement.case import Case, Governance
-from comity.attestation.judgement.lineage import was_member
+from comity.attestation.judgement.lineage import Input, Source, was_member
+from comity.attestation.judgement.recognition import (
+    Key,
+    classes_behind,
+    covers,
+    key_of,
+    keys_in,
+    translated,
+    untranslated,
+    vouchers_among,
+)
 from comity.protocol.editions import Edition
-from comity.protocol.execution import Crossing, ItemClass
+from comity.protocol.execution import Actuation, Crossing, Intent, ItemClass
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.verified import AnyRecord, is_a
+
+LACKS_NAMED_MAX: Final = 4
+"""Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +44,54 @@ class Crossed:
     state: GovernanceState
     marked: bool
     is_named: bool = False
+    needs: Key | None = None
+    """The voucher that would count for it."""
 
 
-def crossed(case: Case, group: ItemClass) -> list[Crossed]:
+class Vouchers:
+    """The vouchers that count in one judgement."""
+
+    def __init__(self, case: Case, relied: Mapping[bytes, AnyRecord]) -> None:
+        self._case, t = case, case.ask.body.t
+        self.recognitions = case.governance.recognitions(t)
+        self.held = (
+            vouchers_among(relied, case.governance, t).keys() if self.recognitions else frozenset[Key]()
+        )
+        self._behind: dict[tuple[bytes, str], set[Key]] = {}
+
+    def has(self, key: Key) -> bool:
+        return key in self.held or key[2] in self._case.foreseen
+
+    def lacking(self, group: ItemClass, sources: Sequence[Source]) -> list[Finding]:
+        """The reasons why `input_vouched` is false for a class; empty if it is true."""
+        found = {each.asset: lack for each in sources if (lack := self._lack(each)) is not None}
+        if not sources:
+            return [defer("input_not_vouched", input=group.asset)]
+        return [found[name] for name in sorted(found)[:LACKS_NAMED_MAX]]
+
+    def _lack(self, source: Source) -> Finding | None:
+        keys: Iterable[Key] = ()
+        if isinstance(source, Crossed) and source.needs is not None:
+            keys = (source.needs,)
+        elif isinstance(source, Crossed) or not source.state.vouched:
+            return defer("input_not_vouched", input=source.asset)
+        elif isinstance(source, Input):
+            keys = self._keys_behind(source.actuation.body)
+        for carrier, coalition, _ in sorted(key for key in keys if not self.has(key)):
+            if coalition not in self.recognitions:
+                return defer("input_not_vouched", input=source.asset)
+            name = self.recognitions[coalition].name
+            return defer("voucher_missing", input=source.asset, coalition=name, member=carrier)
+        return None
+
+    def _keys_behind(self, made: Actuation) -> set[Key]:
+        which, intent = (made.intent, made.asset), self._case.relied.get(made.intent)
+        if which not in self._behind and is_a(intent, Intent):
+            self._behind[which] = keys_in(intent, classes_behind(intent.body, made.asset))
+        return self._behind.get(which, set())
+
+
+def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[Crossed]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
     governance, found = case.governance, list[Crossed]()
     for crossing in group.crossings:
@@ -42,9 +102,18 @@ def crossed(case: Case, group: ItemClass) -> list[Crossed]:
             owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
             data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
         )
-        if len(governance.epoch.members) > 1:
+        key, said = key_of(case.intent, group, crossing), crossing.vouched
+        if (
+            said is not None
+            and key is not None
+            and said.coalition in vouchers.recognitions
+            and vouchers.has(key)
+        ):
+            tier = min(said.state.tier, vouchers.recognitions[said.coalition].tier)
+            state = msgspec.structs.replace(state, tier=tier, weight=said.state.weight)
+        elif len(governance.epoch.members) > 1:
             state = msgspec.structs.replace(state, tier=0, weight=0)
-        found.append(Crossed(_name(crossing), state, crossing.marked, crossing.asset is not None))
+        found.append(Crossed(_name(crossing), state, crossing.marked, crossing.asset is not None, key))
     return found
 
 
@@ -63,8 +132,16 @@ def as_stated(case: Case, group: ItemClass) -> list[Crossed]:
 
 
 def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
-    """Refuse a crossing under the name of an asset that another member writes: only that member vouches for it."""
+    """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
+    recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
     for crossing in group.crossings:
+        if (said := crossing.vouched) is not None and (recognition := recognitions.get(said.coalition)):
+            if names := untranslated(said.state, recognition):
+                yield refuse("class_untranslated", coalition=recognition.name, name=names[0])
+            elif not covers(
+                crossing.state, translated(said.state, recognition, case.governance.epoch.members)
+            ):
+                yield refuse("crossing_altered", coalition=recognition.name)
         if (
             crossing.asset is not None
             and case.governance.epoch.writer_of(crossing.asset) != case.intent.member

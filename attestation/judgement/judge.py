@@ -27,7 +27,7 @@ from comity.attestation.judgement.case import (
     Judgement,
     Working,
 )
-from comity.attestation.judgement.crossing import as_stated, crossed, crossing_findings, heard_here
+from comity.attestation.judgement.crossing import Vouchers, as_stated, crossed, crossing_findings, heard_here
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.following import follow, recorded
 from comity.attestation.judgement.lineage import (
@@ -72,9 +72,10 @@ from comity.protocol.limits import (
     OWNERS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.outcome import Extent, Mode, Need, Obligation, Outcome, full_extent, meet, union
+from comity.protocol.outcome import Mode, Need, Obligation, Outcome, full_extent, meet, union
 from comity.protocol.value_obligations import REPLACEMENTS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.vouchers import VOUCHER, Voucher
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,7 @@ class _Bearing:
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     statements: Mapping[bytes | None, list[Signed]]
     """The statements about code, by the digests of code for which they may count."""
+    vouchers: Vouchers
     inputs_read: dict[bytes, _Read] = field(default_factory=dict[bytes, "_Read"])
 
 
@@ -145,14 +147,16 @@ def _counted(bearing: _Bearing, group: ItemClass) -> Counted:
 
 
 def _expires(case: Case, adverse: Adverse) -> int:
-    """The lease ends with the first credential, ticket, approval or consent that was relied on or added."""
+    """The lease ends with the first credential, ticket, approval, consent or voucher that was relied on or added."""
     t = case.ask.body.t
     records = (*case.relied.values(), *adverse.added.values())
     ends = [t + LEASE_S, case.intent.body.expires]
     ends.extend(
         record.body.not_after
         for record in records
-        if isinstance(record.body, Credential | LaunchTicket | Observation | ReferenceValues | Transition)
+        if isinstance(
+            record.body, Credential | LaunchTicket | Observation | ReferenceValues | Transition | Voucher
+        )
     )
     ends.extend(
         consent.until
@@ -232,6 +236,10 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
         # The state follows from the ask alone, so it would have the tier that the struck records have given.
         alone, _ = appraise(intent, case.relied, governance.epoch, t, governance.edition)
         findings.add(defer("evidence_struck", tier=alone.tier) if alone.tier > appraisal.tier else None)
+    vouchers = Vouchers(case, relied)
+    if struck and vouchers.held != Vouchers(case, case.relied).held:
+        # For the same reason, the state would say that the data are vouched for.
+        findings.add(defer("voucher_struck"))
     about_code = _statements(case, relied, appraisal)
     if case.granted.tier > appraisal.tier:
         appraisal = EvidenceResult(case.granted.tier, freshness=appraisal.freshness)
@@ -253,6 +261,7 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
         notes=notes,
         policies=owner_policies(relied, governance.epoch),
         statements=about_code,
+        vouchers=vouchers,
     )
 
 
@@ -327,7 +336,8 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     findings.extend(_parent_findings(group, index, parents))
     read_assets = (*(each.actuation.body.asset for each in inputs), *(each.asset for each in parents))
     findings.extend(_extract_findings(governance.edition, read_assets))
-    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group))
+    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group, bearing.vouchers))
+    unvouched = bearing.vouchers.lacking(group, sources)
     read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read))
     transitions = transitions_for(group.asset, intent.body.purpose, bearing.relied, governance.epoch, t)
@@ -350,12 +360,13 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         policies=bearing.policies,
         followed=follow(case, group, sources, bearing.relied),
         code=code,
+        vouched=not unvouched,
     )
     said = bundle_outcomes(request) if bearing.chain is not None else ()
     if isinstance(said, Fault):
         return said
     findings.extend(_weight_findings(bearing, weight))
-    outcome = _outcome(bearing, findings, said, full_extent(len(group.items), len(group.columns)))
+    outcome = _outcome(bearing, findings, said, unvouched, group)
     outcome, state = _with_classes(bearing, request, outcome, _state(bearing, request, owners, weight))
     marked = any(source.marked for source in sources)
     made.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), marked))
@@ -396,13 +407,23 @@ def _extract_findings(edition: Edition, read: tuple[str, ...]) -> list[Finding]:
     return [refuse("lineage_wrong", asset=name) for name in sorted(extracts)]
 
 
-def _outcome(bearing: _Bearing, findings: Findings, said: tuple[BundleWorking, ...], full: Extent) -> Outcome:
+def _outcome(
+    bearing: _Bearing,
+    findings: Findings,
+    said: tuple[BundleWorking, ...],
+    unvouched: list[Finding],
+    group: ItemClass,
+) -> Outcome:
     """Step 8: the meet of all findings and of all evaluations."""
+    full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
     for working in said:
         outcome = meet(outcome, working.outcome, full)
     if outcome.mode is Mode.DEFER and bearing.notes:
         outcome = meet(outcome, Findings(list(bearing.notes)).outcome(full), full)
+    is_needed = outcome.mode is Mode.DEFER and any(need.code == VOUCHER for need in outcome.needs)
+    if is_needed and bearing.case.governance.edition >= Edition.FOURTH:
+        outcome = meet(outcome, Findings(unvouched).outcome(full), full)
     return outcome
 
 
@@ -618,4 +639,5 @@ def _state(
         authority_classes=tuple(sorted(bearing.chain.classes)) if bearing.chain is not None else (),
         restrictions=restrictions,
         context_key=bearing.appraisal.context_key,
+        vouched=request.vouched,
     )

@@ -55,6 +55,7 @@ class BundleRequest:
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     followed: Followed
     code: CodeFacts
+    vouched: bool = False
 
     def data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
@@ -144,6 +145,7 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
             input_owners=tuple(sorted({o for found in request.inputs for o in found.state.owners})),
             input_purposes=tuple(sorted({found.state.purpose for found in request.inputs})),
             input_tier_min=min((found.state.tier for found in request.inputs), default=3),
+            input_vouched=request.vouched,
             input_weight_min=min((found.state.weight for found in request.inputs), default=ONE),
             reversible=group.reversible and not group.external_effect,
             external_effect=group.external_effect,

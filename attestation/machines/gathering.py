@@ -20,6 +20,7 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.machines.held_vouchers import keys_needed, vouchers_for
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.editions import Edition
@@ -46,6 +47,7 @@ from comity.protocol.limits import (
 from comity.protocol.relied import lineage_of
 from comity.protocol.reviews import AUTHORED, authors_of, covers
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.vouchers import RecognisedEpoch, Voucher
 
 NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
 """Adverse records that votes may name because of favourable records by others.
@@ -66,17 +68,19 @@ class Gathered:
     Attributes:
         named: the records that the ask names, by id, at most `RELIED_MAX`.
         lineage: the lineage of the intent's inputs, by id. Empty if the ask names these records, too.
-        awaited: other things that new records may speak of: the intent, missing records, owners of inputs, code, and
-            the kind of evidence.
+        awaited: other things that new records may speak of: the intent, missing records, owners of inputs, code, the
+            kind of evidence, and recognised coalitions.
+        epochs: the epochs of recognised coalitions behind the vouchers, by id.
     """
 
     named: dict[bytes, AnyRecord]
     lineage: dict[bytes, AnyRecord]
     awaited: frozenset[bytes | str]
+    epochs: Mapping[bytes, AnyRecord]
 
     def all(self) -> dict[bytes, AnyRecord]:
         """All records that the ask relies on."""
-        return {**self.lineage, **self.named}
+        return {**self.lineage, **self.named, **self.epochs}
 
     def ask(self, intent: bytes, epoch: EpochState, t: int) -> Ask:
         """The body of the ask that relies on them."""
@@ -124,6 +128,12 @@ def gather(
     for record in holdings.every(OwnerPolicy):
         if record.member in owners and not holdings.state.successors(record):
             take(record)
+    needed = keys_needed(holdings, intent, t)
+    for voucher in vouchers_for(holdings, needed, t).values():
+        take(voucher.record)
+    behind = (i for each in only(Voucher, chosen.values()) for i in each.body.epochs)
+    epochs = {each.id: each for each in holdings.get_all(set(behind), RecognisedEpoch)}
+    awaited.update(coalition for _, coalition, _ in needed)
     at_hand = _helpful(intent, inputs, owners, chosen, holdings, t)
     usable = (r for r in at_hand if r.authority is None or not holdings.sets_aside(r.authority))
     helpful = _bearable(usable, intent, holdings, t)
@@ -133,7 +143,7 @@ def gather(
         missing, owners, (key for each in _evidence(chosen) for key in (each.context.code, each.type))
     )
     awaited.update(group.source for group in intent.body.classes if group.source is not None)
-    return Gathered(chosen, lineage, frozenset(awaited))
+    return Gathered(chosen, lineage, frozenset(awaited), epochs)
 
 
 def _helpful(

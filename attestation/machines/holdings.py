@@ -50,6 +50,7 @@ from comity.protocol.state import TAKING_BACK, State
 from comity.protocol.tickets import TicketOfMember, is_second_run
 from comity.protocol.unread_records import read_brief
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.vouchers import Voucher
 
 _READ_LATER: Final = kinds_with("read_later")
 PERMITS_READ_MAX: Final = 1_024
@@ -64,6 +65,8 @@ ROUNDS_HELD_MAX: Final = 65_536
 """Asks and votes that are remembered, to notice a second one for the same intent and t."""
 REMARKS_MAX: Final = 16
 """Comments of one member on one record that are read. A member proposes, declines or withdraws an epoch once."""
+VOUCHERS_HELD_MAX: Final = 1_024
+"""Vouchers of one member that are looked at: those that end last. A carrier joins small ones, so it has far fewer."""
 CONTRADICTIONS_MAX: Final = 4
 """Contradictions of one member that wait for a proof. They are enough to expose a member that has more of them."""
 
@@ -132,6 +135,8 @@ class Holdings:
         self._slots: OrderedDict[Slot, set[bytes]] = OrderedDict()
         self._rounds: OrderedDict[bytes, bytes] = OrderedDict()
         self._contradictions: dict[str, list[tuple[bytes, bytes]]] = {}
+        self.vouchers: dict[str, list[tuple[int, int, bytes]]] = {}
+        """By member, its vouchers in ascending order: the end, the number of further crossings, and the id."""
         self.launches = Launches(load_launches)
         self.accused = Accused()
         self.acknowledged = Acknowledged()
@@ -442,6 +447,10 @@ class Holdings:
                 remarks = self._remarks.setdefault((subject, verified.member), [])
                 insort(remarks, verified.id)
                 del remarks[REMARKS_MAX:]
+        if isinstance(verified.body, Voucher):
+            said = verified.body.statement
+            ends = {*self.vouchers.get(verified.member, ()), (said.not_after, len(said.onward), verified.id)}
+            self.vouchers[verified.member] = sorted(ends)[-VOUCHERS_HELD_MAX:]
         if header.kind in ("taxonomy", "policy"):
             named = (header.kind, header.body.digest)
             self._by_body[named] = min(self._by_body.get(named, verified.id), verified.id)

@@ -45,6 +45,7 @@ class Pursuit:
         considered: the records that were relied on, and the adverse records against them, by id.
         awaited: what else new records may speak of that concerns the intent, as in `Gathered`.
         together: whether the classes have to be made together. If so, a permit is not used while some classes wait.
+        collects: whether the first ask waits for vouchers, and for nothing else.
         waits_until: the end of the wait for votes. It is later if more of the lineage is sent.
         resent: by member, the ids of records that it lacked and that were sent with the same ask.
         meanwhile: the members that became reachable since the last ask; None if no news arrived.
@@ -54,6 +55,7 @@ class Pursuit:
     offered: tuple[AnyRecord, ...]
     after: int = 0
     together: bool = False
+    collects: bool = False
     standing: Standing = "asking"
     ask: VerifiedRecord[Ask] | None = None
     attached: tuple[SignedRecord, ...] = ()

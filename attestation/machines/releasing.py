@@ -26,7 +26,7 @@ from comity.attestation.policy.releases import EVERYBODY, checks_versions, relea
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Observation, Transition
 from comity.protocol.governance import Policy, Suspension
-from comity.protocol.identifiers import sha256
+from comity.protocol.identifiers import pattern_within, sha256
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 RELEASED_TO: Final = "released_to"
@@ -290,6 +290,8 @@ def _transitions(
 
 
 def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
-    """Whether an owner agrees at t that its data cross into another coalition, as a part of an asset."""
-    found = _transitions(holdings, asset, purpose, t)
+    """Whether an owner agrees at t that its data cross into another coalition, into all assets of a pattern."""
+    found = (
+        each for each in _transitions(holdings, asset, purpose, t) if pattern_within(asset, each.body.asset)
+    )
     return any((each.member, each.body.type, each.body.to) == (owner, "cross", to) for each in found)

@@ -81,7 +81,7 @@ NEWS_GAP_S: Final = 1.0
 """Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
 
 EVIDENCE_WAIT_S: Final = 30.0
-"""How long the first ask waits for a device. Otherwise the intent could be permitted below the tier of its context."""
+"""How long the first ask waits for a device or for vouchers. Otherwise the intent could be permitted without them."""
 
 HURRIES_MAX: Final = 5
 """Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
@@ -208,7 +208,8 @@ class Requester:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
             pursuit.standing, pursuit.ask_next = "held", now
             return (stored, WakeAt(now))
-        if event.attests:
+        if event.attests or event.collects:
+            pursuit.collects = not event.attests
             pursuit.standing, pursuit.ask_next = "held", now + EVIDENCE_WAIT_S
             return (stored, WakeAt(pursuit.ask_next))
         return (stored, *self._ask(now, pursuit))

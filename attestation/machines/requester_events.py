@@ -19,6 +19,7 @@ class IntentFiled:
         asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
         together: as in `Pursuit`.
         attests: whether a device is about to give evidence. The first ask waits for it, for a limited time.
+        collects: whether vouchers are about to be collected. The first ask waits for them in the same way.
     """
 
     intent: SignedRecord
@@ -27,6 +28,7 @@ class IntentFiled:
     asks: int = 0
     together: bool = False
     attests: bool = False
+    collects: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,8 @@ from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKE
 from comity.protocol.outcome import Cause, Mode, Outcome, full_extent
 from comity.protocol.records import decode_body
 from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.vouchers import Voucher
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +249,8 @@ def build_case(
     authorities = {r.authority for r in (intent, ask, *relied.values()) if r.authority is not None}
     below = authorities_of_inputs(relied, holdings.get)
     authorities |= {i for held in below.values() for i in held}
-    concerned = {intent.id, ask.id, *relied, *authorities}
+    vouched_under = (each.body.statement.epoch for each in only(Voucher, relied.values()))
+    concerned = {intent.id, ask.id, *relied, *authorities, *vouched_under}
     candidates, links = adverse_to(concerned, holdings)
     reported = links_above(relied.values(), holdings.get)
     others = [*holdings.second_runs(intent, relied.values())]

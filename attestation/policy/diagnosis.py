@@ -39,6 +39,7 @@ ATTRIBUTES: Final[dict[str, tuple[str, ...]]] = {
         "input_owners",
         "input_purposes",
         "input_tier_min",
+        "input_vouched",
         "input_weight_min",
         "items",
         "purpose",

@@ -203,6 +203,7 @@ class ContextFacts:
     input_owners: tuple[str, ...] = ()
     input_purposes: tuple[str, ...] = ()
     input_tier_min: int = _TIER_MAX
+    input_vouched: bool = False
     input_weight_min: int = _PPM_MAX
     reversible: bool = False
     external_effect: bool = False
@@ -222,6 +223,7 @@ class ContextFacts:
             self.external_effect,
             self.solo,
             self.input_marked,
+            self.input_vouched,
         )
         for value in truths:
             _check(type(value) is bool, "a truth value that is none")
@@ -331,6 +333,7 @@ _FACTS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
         "input_owners": lambda r: sorted(r.context.input_owners),
         "input_purposes": lambda r: sorted(r.context.input_purposes),
         "input_tier_min": lambda r: r.context.input_tier_min,
+        "input_vouched": lambda r: r.context.input_vouched,
         "input_weight_min": lambda r: r.context.input_weight_min,
         "items": lambda r: r.items,
         "purpose": lambda r: r.context.purpose,

@@ -413,6 +413,7 @@ LIFTED_BY: Final[Mapping[str, str]] = {
     "fresh": "fresh",
     "launch_ticket": "ticket",
     "tier": "tier",
+    "voucher": "input_vouched",
 }
 """By need: the attribute of the context that changes when it is met."""
 _COMPARED: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})

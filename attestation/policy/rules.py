@@ -146,7 +146,7 @@ def rule_beyond(text: str, edition: Edition) -> str:
         DecodeError: as `compile_rules`.
     """
     for rule in compile_rules(text).rules if text and edition < Edition.FOURTH else ():
-        if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews"}:
+        if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews", "input_vouched"}:
             return f"the rule {rule.id} reads context.{min(new)}"
         if any(
             each.code == "min_group_rows" and "distinct" in each.parameters for each in rule.effects.obliges

@@ -46,6 +46,7 @@ _TRUTHS: Final = (
     "external_effect",
     "fresh",
     "input_marked",
+    "input_vouched",
     "named",
     "reversible",
     "solo",

@@ -13,14 +13,16 @@ from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.bundles.offline import case_of, counted_by
 from comity.attestation.judgement.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.judgement.recognition import vouchings
 from comity.attestation.judgement.reporting_rights import Speakers, is_report, may_report, way_up
 from comity.attestation.judgement.reviews import Counted
 from comity.attestation.machines.releasing import COPY_DECLINED
 from comity.node.audit.past import Past
+from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.history import Stored
 from comity.protocol.contradictions import RULES
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Vote
+from comity.protocol.execution import ItemClass, Permit, Vote
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.reviews import AUTHORED, OUTCOMES
 from comity.protocol.spelling import assets_as_written
@@ -157,6 +159,16 @@ class Findings:
             )
         except (KeyError, DecodeError):
             return []
+
+    def vouched(self, permit: Permit, group: ItemClass) -> Iterator[str]:
+        """The vouchers that a permit rests on for one class, as the field `vouched_by` has them."""
+        ask = self._past.find(permit.ask) if self._past.recognises(permit.epoch) else None
+        if ask is None:
+            return
+        held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
+        for each in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
+            asset, signers = assets_as_written(each["asset"]), " ".join(each["signers"])
+            yield f"{each['name']} ({each['coalition'][:16]}) in {asset}: {signers}"
 
     def _above(self, authority: bytes | None) -> list[Finding]:
         if authority is None:

@@ -75,6 +75,13 @@ class Past:
         taxonomy = self.governing["taxonomy", body.taxonomy].body
         return Governance(states[-1], {each.id: each for each in states}, taxonomy, bundles, b"", edition)
 
+    def recognises(self, epoch: bytes) -> bool:
+        """Whether the rules of an epoch are held, and recognise a coalition."""
+        is_held = epoch in self.epochs and all(
+            key in self.governing for key in self.epochs[epoch].governing()
+        )
+        return is_held and any(policy.recognises for policy in self._policies(epoch))
+
     def newest_rules(self) -> list[Stored]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
         wanted = self.epochs[self._chain[-1].id].governing()

@@ -81,8 +81,7 @@ def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             for entry in value["releases"] if each.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
-            if not value.get("sealed"):
-                value.pop("sealed", None)
+            value = {key: said for key, said in value.items() if said or key not in ("recognises", "sealed")}
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 

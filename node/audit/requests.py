@@ -294,7 +294,7 @@ class Request:
         )
         if not is_waiting:
             row.votes = row.causes = row.columns_withheld = row.obligations = ()
-            row.versions = row.taken_back = row.found_since = ()
+            row.versions = row.taken_back = row.found_since = row.vouched_by = ()
             row.partitions_withheld, row.rows_made = 0, 0
             row.decision = row.own_word = row.text = ""
             _add_text(row, "" if is_approval else self.reason(word))
@@ -382,6 +382,9 @@ class Request:
             is_refusal = decision.header.kind == "refusal"
             row.outcome = str(claim.mode if claim is not None else Mode.REFUSE if is_refusal else left_out)
             row.decision = decision.id.hex()
+            row.vouched_by = (
+                in_order(self.findings.vouched(decision.body, group)) if claim is not None else ()
+            )
         if claim is not None and claim.mode is Mode.RESTRICT:
             said += self._add_restrictions(row, PermittedClass(group, claim))
         _add_text(row, *said)

@@ -147,6 +147,9 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """Each CI that says that a forge recorded a review of that code. No person has signed such a review."""
     looked_by: Texts = ()
     """The person to whom the node showed rows of the version."""
+    vouched_by: Texts = ()
+    """The vouchers that the permit rests on: the recognised coalition with its id, the asset that its data crossed
+    into, and the members that signed."""
 
 
 def in_words(row: Row) -> str:
@@ -178,6 +181,7 @@ def in_words(row: Row) -> str:
             f"Code written by {', '.join(row.authors)}." if row.authors else "",
             f"Code reviewed by {', '.join(row.reviewers)}." if row.reviewers else "",
             *(f"The CI {each} says that a forge recorded a review." for each in row.forge_reviews),
+            *(f"Vouched for by {each}." for each in row.vouched_by),
             f"{declined} {', '.join(row.declined_by)}." if row.declined_by else "",
             f"{withheld} columns: {_some(row.columns_withheld)}." if row.columns_withheld else "",
             f"{withheld} partitions: {row.partitions_withheld}." if row.partitions_withheld else "",

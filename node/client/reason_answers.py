@@ -10,7 +10,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 from comity.node.client.answers import DecisionDetails, IntentDetails, Term, WaitingSummary
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import Enforced
-from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
+from comity.node.client.version_answers import AuthorityMark, VouchedData, WrongVersionDetails
 
 # Why
 
@@ -104,6 +104,8 @@ class ReasonIntent(TypedDict):
     """With how many different versions of its code the step was asked for."""
     statements: dict[str, list[CodeStatement]]
     """By asset: the statements about its code that the decision counted, each with its present state."""
+    vouched: list[VouchedData]
+    """The vouchers that the permit rests on."""
 
 
 class BridgeRefusal(TypedDict):

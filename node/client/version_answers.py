@@ -124,6 +124,31 @@ class CrossedData(TypedDict):
     """The ids of the versions in the other coalition. Only the writer's node knows them."""
 
 
+class VouchedData(TypedDict):
+    """Data for which the quorum of a recognised coalition had vouched when a step was permitted."""
+
+    asset: str
+    """The asset that the data have crossed into: the step's output, or one of its inputs."""
+    origins: list[str]
+    """The names of the data in this coalition."""
+    carrier: str
+    """The member that has collected the voucher."""
+    coalition: str
+    """The id of the recognised coalition."""
+    name: str
+    """Its name in the policy that recognises it."""
+    epoch: int
+    """The number of its epoch."""
+    members: int
+    """The number of its members."""
+    signers: list[str]
+    """The members that have signed."""
+    until: int
+    """The end of the voucher, in seconds since 1970. The carrier may have renewed or withdrawn it since."""
+    voucher: str
+    """The id of the voucher."""
+
+
 class KnownOfVersion(TypedDict, total=False):
     """Facts from other records than that of the version. They are missing if this node does not hold the record."""
 
@@ -131,6 +156,8 @@ class KnownOfVersion(TypedDict, total=False):
     """The same content in the coalition that this one succeeds, if the organization has named it."""
     crossings: list[CrossedData]
     """The data of other coalitions that the version was made from. Missing if there are none."""
+    vouched: list[VouchedData]
+    """The vouchers that its permit rests on. Missing if there are none."""
     coalition: str
     """The name of the coalition that has this record. Missing if it is that of the lineage's target."""
     governance: VersionGovernance

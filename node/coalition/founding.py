@@ -120,7 +120,11 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     for entry in policies:
         found = excess(entry.policy, edition)
         if found is not None:
-            problem = "needs an upgrade" if found.what in ("each_version", "sealed") else "is too large"
+            problem = (
+                "needs an upgrade"
+                if found.what in ("each_version", "recognises", "sealed")
+                else "is too large"
+            )
             said = f"the policy {entry.name} {problem}: {in_words(found)}"
             raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
         require_known_rules(entry.policy.rules, edition, f"the policy {entry.name}")

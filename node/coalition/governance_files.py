@@ -6,15 +6,18 @@ Each becomes the body of a record, with a salt of its own. The epoch names the d
 from __future__ import annotations
 
 import base64
+import calendar
 import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from datetime import date
 from itertools import product
 from pathlib import Path
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
+from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.client.governance_forms import DraftForm
@@ -31,6 +34,7 @@ from comity.protocol.governance import (
     Epoch,
     Policy,
     Purpose,
+    Recognition,
     Release,
     Taxonomy,
 )
@@ -44,7 +48,15 @@ from comity.protocol.identifiers import (
     ShortText,
     has_form,
 )
-from comity.protocol.limits import COLUMN_CHARS_MAX, MEMBERS_MAX, SALT_BYTES, STRING_BYTES_MAX, TERMS_MAX
+from comity.protocol.limits import (
+    COLUMN_CHARS_MAX,
+    MEMBERS_MAX,
+    RECOGNITIONS_MAX,
+    ROOTS_BYTES_MAX,
+    SALT_BYTES,
+    STRING_BYTES_MAX,
+    TERMS_MAX,
+)
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_spelled, pattern_spelled
 from comity.protocol.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text
@@ -232,6 +244,23 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     each_version: bool = False
 
 
+class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A coalition whose quorum may vouch for data: `[[recognises]]` in `policy.toml`.
+
+    Attributes:
+        roots: The path of its roots file, relative to this file. `comity coalition roots` writes it.
+        classes: Your name for each of its data classes and column classes, as in `{ regional = "shared" }`. Data with
+            another class are refused.
+        tier: The highest trust tier that rules see for its data.
+        until: The day on which the recognition ends, at 00:00 UTC. By default it lasts until you remove the entry.
+    """
+
+    roots: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
+    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(min_length=1, max_length=1_024)]
+    tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
+    until: date | None = None
+
+
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A policy: the top level of `policy.toml`.
 
@@ -248,6 +277,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
         releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
         sealed: The data classes whose versions are encrypted, with the classes within them.
+        recognises: The coalitions whose vouchers count, as `[[recognises]]`.
     """
 
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
@@ -261,6 +291,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sentences: dict[str, ShortText] = {}
     releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
+    recognises: Annotated[tuple[RecognitionEntry, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
 
 
 _WANTED: Final = {
@@ -289,6 +320,13 @@ _WANTED: Final = {
     "observation_weight": "parts per million: an integer from 0 to 1000000",
     "weight_min": "parts per million: an integer from 0 to 1000000",
     "within": "the name of a wider class",
+}
+_WANTED_OF_POLICY: Final = {
+    "classes": 'a table from the other coalition\'s classes to yours, such as { regional = "shared" }',
+    "recognises": f"a list of at most {RECOGNITIONS_MAX} tables, each begun with [[recognises]]",
+    "roots": "the path of a roots file, relative to this file",
+    "tier": "a trust tier from 0 to 3",
+    "until": "a day without quotes, such as 2028-01-01",
 }
 
 
@@ -408,7 +446,7 @@ def read_policy(path: Path) -> PolicySource:
         raise ConfigError(f"{path} has only rules: name the policy file (TOML) that names these rules")
     document = read_toml(path, FILE_BYTES_MAX)
     document.require_kind(POLICY)
-    read = document.convert(PolicyFile, _WANTED)
+    read = document.convert(PolicyFile, _WANTED | _WANTED_OF_POLICY)
     rules_path = path.parent / read.rules
     rules = read_rules(rules_path)
     for rule in read.sentences:
@@ -455,9 +493,38 @@ def read_policy(path: Path) -> PolicySource:
             for e in read.releases
         ),
         sealed=tuple(sorted(set(read.sealed))),
-        critical=("sealed",) if read.sealed else (),
+        recognises=_recognitions(document, path.parent, read.recognises),
+        critical=tuple(name for name in ("recognises", "sealed") if getattr(read, name)),
     )
     return PolicySource(read.name, policy, rules_path)
+
+
+def _recognitions(
+    document: TomlDocument, folder: Path, entries: Sequence[RecognitionEntry]
+) -> tuple[Recognition, ...]:
+    """Raises: ConfigError: a roots file cannot be read, two name one coalition, or a day is before 1970."""
+    found: dict[bytes, Recognition] = {}
+    for index, entry in enumerate(entries):
+        try:
+            roots = parse_roots(
+                read_file(folder / entry.roots, ROOTS_BYTES_MAX)[0], str(folder / entry.roots)
+            )
+        except ConfigError as exc:
+            raise document.error(("recognises", index, "roots"), str(exc)) from exc
+        if roots.coalition in found:
+            raise document.error(
+                ("recognises", index, "roots"), f"an earlier entry recognises {roots.name} already"
+            )
+        end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
+        if entry.until and end <= 0:
+            raise document.error(
+                ("recognises", index, "until"), "this day is long past: remove the entry instead"
+            )
+        classes = dict(sorted(entry.classes.items()))
+        found[roots.coalition] = Recognition(
+            **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=end
+        )
+    return tuple(found.values())
 
 
 def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> tuple[ColumnClass, ...]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
 from comity.attestation.bundles.engine import ENGINES
-from comity.attestation.bundles.roots import fingerprint
+from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.policy.rules import Written, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
 from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
@@ -20,7 +20,7 @@ from comity.node.coalition.verifying import CoalitionStanding, verified
 from comity.node.messages.sentences import need_sentence, obligation_sentence
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import AssetRule, Epoch, Policy, Taxonomy
+from comity.protocol.governance import AssetRule, Epoch, Policy, Recognition, Taxonomy
 from comity.protocol.outcome import Need, Obligation
 from comity.protocol.records import B, decode_body
 
@@ -193,7 +193,21 @@ def _policy(record: SignedRecord) -> Plain:
             for r in policy.releases
         ],
         "sealed": list(policy.sealed),
+        "recognises": [_recognition(each) for each in policy.recognises],
         "text": policy.rules,
+    }
+
+
+def _recognition(entry: Recognition) -> Plain:
+    roots = Roots(**{name: getattr(entry, name) for name in Roots.__struct_fields__})
+    return {
+        "coalition": entry.coalition.hex(),
+        "name": entry.name,
+        "epoch": entry.epoch_number,
+        "fingerprint": fingerprint(roots).hex(),
+        "tier": entry.tier,
+        "classes": entry.classes,
+        "until": entry.not_after,
     }
 
 
@@ -262,6 +276,9 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
             found += _policy_changes(old[name], policy)
         else:
             found.append(_change("policy", name, "added", "", policy["text"]))
+    # They hold for all policies, so a new or a removed policy must not hide them.
+    recognised = ([each for policy in some.values() for each in policy["recognises"]] for some in (old, new))
+    found += _compared("recognition", "coalition", *(reversed(each) for each in recognised))
     return found
 
 

@@ -19,6 +19,7 @@ from comity.node.core.core import Core
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
+from comity.node.core.vouching import give_word, offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
@@ -31,6 +32,7 @@ from comity.protocol.frames import (
     AskKeysFrame,
     AskStatementFrame,
     AskVotesFrame,
+    AskVoucherFrame,
     CosignFrame,
     DeclineFrame,
     FeedFrame,
@@ -117,6 +119,8 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return challenge_for(core, request)
         case AskKeysFrame():
             return core.give_keys(request) if admitted else Brought(request.records, None)
+        case AskVoucherFrame():
+            return _word(core, request) if admitted else Brought(request.records, None)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():
@@ -135,7 +139,13 @@ def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer
     if not isinstance(said, SignedRecord):
         return said
     offer_lacking(core, said, attached)
+    offer_vouchers_lacking(core, said, attached)
     return VoteFrame(vote=said.encoded())
+
+
+def _word(core: Core, request: AskVoucherFrame) -> Answer:
+    """A node that has not caught up may lack the record that speaks against a version."""
+    return give_word(core, request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
 
 
 def _rests_on_approval_set_aside(core: Core, ask: SignedRecord, attached: Iterable[SignedRecord]) -> bool:

@@ -81,9 +81,14 @@ class BaseCore(ABC):
 
     @abstractmethod
     def publish(
-        self, records: Iterable[SignedRecord], *, own: bool = True, durable: bool = False
+        self,
+        records: Iterable[SignedRecord],
+        members: Iterable[str] | None = None,
+        *,
+        own: bool = True,
+        durable: bool = False,
     ) -> Admission:
-        """Store records, and offer them to the other members."""
+        """Store records, and offer them to some other members, or to all."""
 
     @property
     def name(self) -> str:

@@ -53,6 +53,7 @@ from comity.node.core.outgoing import (
     GovernanceChanged,
     Outgoing,
     OutgoingAsk,
+    VouchersWanted,
     Wake,
     news_of,
 )
@@ -60,6 +61,7 @@ from comity.node.core.past_intents import UNDER_WAY_MAX, past_intents, past_purs
 from comity.node.core.pending_approvals import AskedOfPeople
 from comity.node.core.restored import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
+from comity.node.core.vouching import Carried, file_carried, offer_vouchers, read_vouchers
 from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject
@@ -138,6 +140,7 @@ class Core(BaseCore):
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
         self.challenges = RecentChallenges()
+        self.carried = Carried()
         self.waited: frozenset[bytes] = frozenset()
         self._asked_of_people: AskedOfPeople | None = None
         self._untold = False
@@ -147,6 +150,7 @@ class Core(BaseCore):
         author = self.identity.author
         self._verified = VerifiedFeed(store, self.coalition, author)
         self._read_governance()
+        read_vouchers(self)
         self.choosing = Choosing(self)
         self.restored = Restored(self)
         self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
@@ -191,6 +195,7 @@ class Core(BaseCore):
     def _note(self, records: Iterable[AnyRecord]) -> None:
         for record in records:
             self.unsettled.add(record, self.holdings.peek)
+            self.carried.note(record)
             if record.header.kind == "vote":
                 self._note_vote(record.record)
 
@@ -427,6 +432,7 @@ class Core(BaseCore):
             slot = slot_of(record)
             if slot is not None and is_a(record, Actuation):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
+                file_carried(self, record)
                 for _, crossed in crossed_into(self, record):
                     self.store.add_input(key_of(self.coalition, crossed), record.id)
                 if (before := rows_kept_from(self, record)) is not None:
@@ -463,6 +469,8 @@ class Core(BaseCore):
             # inputs are read before the ask gets its time.
             lineage_of(decode_body(intent, Intent).inputs(), self.holdings.get)
         self.request(IntentFiled(intent, offered, **how))
+        if how.get("collects"):
+            self.outbox.append(VouchersWanted())
 
     def _keep(self, records: Iterable[SignedRecord]) -> bool:
         """Store the records of the requester: this node's own records in its logs, the votes of others beside them.
@@ -544,6 +552,7 @@ class Core(BaseCore):
 
     def members_up(self, members: tuple[str, ...]) -> None:
         offer_statements(self, statements_for(self, "", RELIED_MAX, self.identity.member), members)
+        offer_vouchers(self, members)
         self.request(NewsArrived(members))
 
     def request(self, event: Event) -> None:

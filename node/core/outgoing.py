@@ -67,4 +67,9 @@ class GovernanceChanged:
     """An epoch, a certificate, a policy or a revocation is new. The peers and the governed assets may have changed."""
 
 
-Outgoing: TypeAlias = OutgoingAsk | OutgoingOffer | News | Wake | Changed | GovernanceChanged
+@dataclass(frozen=True, slots=True)
+class VouchersWanted:
+    """The first ask of an intent waits for vouchers."""
+
+
+Outgoing: TypeAlias = OutgoingAsk | OutgoingOffer | News | Wake | Changed | GovernanceChanged | VouchersWanted

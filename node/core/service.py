@@ -29,6 +29,7 @@ from comity.node.core.outgoing import (
     Outgoing,
     OutgoingAsk,
     OutgoingOffer,
+    VouchersWanted,
     Wake,
 )
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
@@ -93,6 +94,7 @@ class Service:
         self._asking = 0
         self._idle = trio.Event()
         self._governance = trio.Event()
+        self._vouchers = trio.Event()
         self._failure: StoreError | None = None
         self._failed = trio.Event()
         self.beside: Sequence[Service] = ()
@@ -277,6 +279,10 @@ class Service:
         """An event that is set when an epoch, a certificate, an address, a policy or a revocation arrives next."""
         return self._governance
 
+    def vouchers_wanted(self) -> trio.Event:
+        """An event that is set when the next intent waits for vouchers."""
+        return self._vouchers
+
     def connected(self) -> frozenset[str]:
         """The members with at least one connected node."""
         return frozenset(member_of(name) for name in self.connected_nodes())
@@ -341,6 +347,9 @@ class Service:
                 case GovernanceChanged():
                     self._governance.set()
                     self._governance = trio.Event()
+                case VouchersWanted():
+                    self._vouchers.set()
+                    self._vouchers = trio.Event()
                 case News():
                     if self.on_news is not None:
                         self.on_news(item)

@@ -40,6 +40,7 @@ from comity.protocol.execution import Actuation, Ask, Claim, Intent, Observation
 from comity.protocol.outcome import Cause, Mode, Need, Obligation, indices_of, union
 from comity.protocol.spelling import column_as_written
 from comity.protocol.verified import VerifiedRecord
+from comity.protocol.vouchers import VOUCHER
 from comity.protocol.ways import way_in
 
 PERMITTED: Final = frozenset({"execute", "restrict"})
@@ -119,6 +120,8 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         return StepAnswer(outcome="defer", causes=causes, needs=needs, **common)
     outcome: Any = "held" if pursuit.standing == "held" else "defer"
     wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
+    if any(need.code == VOUCHER for need in needs):
+        causes += map(cause_form, core.carried.causes(core, pursuit.intent))
     causes += declined_causes(declined(core, pursuit.intent, wanted))
     causes += approvers_waiting(core, wanted or [need.code for need in needs if need.code == "code_review"])
     causes += [term_of(set_back(core.renewing))] if core.is_set_back else []

@@ -18,6 +18,7 @@ _SAID: Final = {
     "columns": "a table has {count} columns, and the coalition's rules allow {most}",
     "crossings": "an asset is made from {count} assets of other coalitions, and the coalition's rules allow {most}",
     "each_version": "a release has each_version, and the coalition's rules do not know it yet",
+    "recognises": "it recognises a coalition, and the coalition's rules do not know vouchers yet",
     "sealed": "it seals data, and the coalition's rules do not know sealing yet",
     "inputs": "an asset is made from {count} versions, each partition counted, and the coalition's rules allow {most}",
 }

@@ -31,6 +31,7 @@ from comity.node.signing.hand import Hand, now, passphrase_from
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Policy
 from comity.protocol.reviews import CODE_REVIEW
+from comity.protocol.vouchers import VOUCHER
 
 DAYS: Final = 3_650
 """How long the keys of a local node are valid. Nobody renews them."""
@@ -124,10 +125,10 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
 
 
 def _without_reviews(policy: Policy) -> Policy:
-    """A policy without the rules that need a review of the code. A developer's own code has none yet."""
+    """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
     rules, sentences = policy.rules, dict(policy.sentences)
     for each in reversed(examine(rules).written):
-        if any(need.code == CODE_REVIEW for need in each.rule.effects.needs):
+        if any(need.code in (CODE_REVIEW, VOUCHER) for need in each.rule.effects.needs):
             tokens = each.statement.tokens
             rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
             sentences.pop(each.rule.id, None)
@@ -142,6 +143,7 @@ def _of_one(policy: Policy, member: str) -> Policy:
     return msgspec.structs.replace(
         policy,
         sealed=(),
+        recognises=(),
         critical=(),
         assets=tuple(
             msgspec.structs.replace(each, pattern=f"{member}/{each.pattern.removeprefix('*/')}")

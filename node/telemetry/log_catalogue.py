@@ -302,6 +302,18 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "A list has changed since a version was made. That counts as a withdrawal, and its period has ended.",
         ),
         LogEvent(
+            "voucher_not_collected",
+            "warning",
+            "coalition reason",
+            "Data that cross from this recognised coalition have no voucher. The node tries again by itself.",
+        ),
+        LogEvent(
+            "vouchers_withdrawn",
+            "warning",
+            "coalition vouchers",
+            "The node has withdrawn vouchers, because a version is no longer sound or an owner no longer agrees.",
+        ),
+        LogEvent(
             "lists_not_compared",
             "warning",
             "asset generation",

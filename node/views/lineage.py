@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.judgement.claims import read_version
+from comity.attestation.judgement.claims import permitted_classes, read_version
+from comity.attestation.judgement.recognition import vouchings
 from comity.attestation.machines.aftermath import against, taken_back
 from comity.attestation.machines.holdings import Holdings
 from comity.node.client.engine_types import enforced
@@ -23,13 +24,15 @@ from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.crossed import crossed_into
 from comity.node.facts.revocations import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
+from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.rows import Head
 from comity.protocol.bundle import close, dependencies
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Actuation, Intent, Observation, Permit, Vote
+from comity.protocol.execution import Actuation, Ask, Intent, Observation, Permit, Vote
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.verified import VerifiedRecord, is_a
+from comity.protocol.vouchers import Voucher
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import (
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
         PartitionVersion,
         PermittedAs,
         VersionGovernance,
+        VouchedData,
     )
 
 ANCESTORS_MAX: Final = 2_000
@@ -161,6 +165,8 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         known["governance"] = _governance(state)
     if permit is not None:
         known["voters"] = sorted({vote.member for vote in holdings.get_all(permit.body.votes, Vote)})
+    if permit is not None and (vouched := vouched_under(core, permit.body, body.asset)):
+        known["vouched"] = vouched
     if intent is not None:
         known["requester"], run = intent.body.requester, intent.body.run
         known["run"], known["step"] = run.run, run.step
@@ -196,6 +202,22 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         **known,
         **_permitted(holdings, body),
     }
+
+
+def vouched_under(core: Core, permit: Permit, asset: str = "") -> list[VouchedData]:
+    """The vouchers that a permit rests on for one of its assets, or for all."""
+    holdings = core.holdings
+    epoch, intent = holdings.epochs.get(permit.epoch), holdings.get(permit.intent, Intent)
+    ask = holdings.get(permit.ask, Ask) if holdings.state.count("recognised_epoch") else None
+    if epoch is None or intent is None or ask is None or not holdings.get_all(ask.body.relied, Voucher):
+        return []
+    governance = holdings.governance() if epoch is holdings.epoch else holdings.governance_at(epoch)
+    groups = [
+        each.group
+        for each in permitted_classes(intent.body, permit.claims)
+        if asset in ("", each.group.asset)
+    ]
+    return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
 
 
 def _crossings(core: Core, intent: Intent, made: VerifiedRecord[Actuation]) -> list[CrossedData]:

@@ -49,6 +49,7 @@ from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
 from comity.node.views import node_state as views
 from comity.node.views.column_origins import column_origins
+from comity.node.views.lineage import vouched_under
 from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
 from comity.node.views.vote_workings import case_behind
@@ -547,6 +548,9 @@ def _told(
         "code_before": code_before,
         "codes": codes,
         "statements": _statements(core, subject, record.body, decided) if decided is not None else {},
+        "vouched": vouched_under(core, permit.body, subject.name * (subject.kind == "asset"))
+        if permit
+        else [],
     }
 
 

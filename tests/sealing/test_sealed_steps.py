@@ -88,6 +88,9 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
         make("patients", table(), **study.of(institute))
 
 
+TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=value.to_csv()), name="Told")
+
+
 def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here):
     study, seen = sealed_study(here), []
 
@@ -122,11 +125,7 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         def own():
             return table().to_csv(here.place / "own.csv")
 
-        told = dg.DagsterType(
-            lambda _, value: dg.TypeCheck(success=True, description=value.to_csv()), name="Told"
-        )
-
-        @dg.asset(key=["drafts", "typed"], dagster_type=told)
+        @dg.asset(key=["drafts", "typed"], dagster_type=TOLD)
         def typed():
             return table()
 
@@ -144,9 +143,7 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
         return dg.materialize(given, selection=selection, resources=resources, raise_on_error=False)
 
     made = run("+released")
-    assert made.success
-    assert MARKER not in str(made.all_events)
-    assert seen == [MARKER]
+    assert (made.success, MARKER in str(made.all_events), seen) == (True, False, [MARKER])
     assert any(".intermediate" in name for name in files(base))
     assert (f"{NORTH}/node/n1", "check", 1) in study.holders()
     assert "only tables are sealed" in str(failure(run("drafts/text"), "drafts__text"))

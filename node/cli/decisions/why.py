@@ -35,6 +35,7 @@ from comity.node.cli.terminal.words import short, slot_of, statement_said, term,
 from comity.node.client.problems import first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
+from comity.node.messages.vouchers import vouched_sentence
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.value_obligations import columns_of
 
@@ -395,6 +396,8 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
     _say_statements(out, each.get("statements", {}))
+    for row in each.get("vouched", ()):
+        out.print(f"  {vouched_sentence(row)}")
     _say_approvals(out, asked["approvals"])
     has_failed = bool(failures_of(each, found["refused"]))
     # A node of an earlier release does not list them.

@@ -202,10 +202,21 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
         table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
     if policy.get("sealed"):
         out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
+    for each in policy.get("recognises", ()):
+        out.print(f"  Recognises {_recognition(each)}.")
     if full:
         out.print(f"  Text of the rules of {policy['name']}:")
         for line in policy["text"].splitlines():
             out.print(f"    {line}")
+
+
+def _recognition(entry: Any) -> str:
+    classes = ", ".join(f"{theirs} as {ours}" for theirs, ours in entry["classes"].items())
+    until = f", until {when(entry['until'])}" if entry["until"] else ""
+    return (
+        f"{named(entry['name'])} from its epoch {entry['epoch']}, up to tier {entry['tier']}{until}; classes {classes};"
+        f" fingerprint to compare with one of its members: {entry['fingerprint']}"
+    )
 
 
 def _columns(asset: Any) -> str:
@@ -293,6 +304,7 @@ _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
     "member": lambda m: f"writes {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
     "purpose": lambda p: f"columns {', '.join(map(named, p['columns'])) or '-'}",
+    "recognition": _recognition,
     "releases": lambda value: (
         "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
         or "any copy"

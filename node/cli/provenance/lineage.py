@@ -26,6 +26,7 @@ from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short, slot_of, term, when
 from comity.node.messages.escaping import named, word
 from comity.node.messages.version_states import version_state
+from comity.node.messages.vouchers import vouched_sentence
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -188,7 +189,17 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
-    for crossing in (crossing for crossing in each.get("crossings", ()) if not crossing["actuations"]):
+    for row in each.get("vouched", ()):
+        out.print(f"{indent}  {vouched_sentence(row)}")
+    vouched = {
+        origin
+        for row in each.get("vouched", ())
+        if row["asset"] == each["asset"]
+        for origin in row["origins"]
+    }
+    for crossing in (
+        c for c in each.get("crossings", ()) if not c["actuations"] and c["origin"] not in vouched
+    ):
         out.print(
             f"{indent}  from internal data, by the word of {each['member']}: owners {', '.join(crossing['owners'])};"
             f" classes {', '.join(crossing['data_classes']) or 'none'}"

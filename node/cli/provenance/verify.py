@@ -23,6 +23,7 @@ from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, when
 from comity.node.client.problems import Refused
+from comity.node.messages.vouchers import vouched_rows, vouched_sentence
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
@@ -151,6 +152,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "targets": list(report.targets),
         "notes": list(report.notes),
         "crossed_into": list(report.crossed_into),
+        "vouched": vouched_rows(report.vouched),
         "members_changed": [asdict(each) for each in report.members_changed],
     }
     show(value, as_json, lambda out: _say_report(out, report, pinned, found))
@@ -221,6 +223,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
         elif "rule" in target:
             out.print("  It proves nothing against anybody.")
+    for row in vouched_rows(report.vouched):
+        out.print(f"Recognised: {vouched_sentence(row)}.")
     for asset in report.crossed_into:
         out.print(
             f"{asset} is also made from data outside of this coalition. Only its writer vouches for those."

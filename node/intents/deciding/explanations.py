@@ -53,7 +53,7 @@ from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import shares
 from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
-from comity.node.messages.terms import need_form
+from comity.node.messages.terms import cause_form, need_form
 from comity.protocol import extracts
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Claim, Content, ItemClass, Metering
@@ -61,6 +61,7 @@ from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import TERMS_MAX
 from comity.protocol.outcome import Mode, Obligation, union
+from comity.protocol.vouchers import VOUCHER
 
 ORCHESTRATOR: Final = "explain"
 """The orchestrator that an intent names if it is only explained. Policy does not see it."""
@@ -221,6 +222,7 @@ def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
         weight=ONE,
         data_classes=tuple(sorted({rule.data_class for rule in rules if rule is not None})),
         column_classes=packed(governance, given(governance, asset))[:TERMS_MAX] if follows else (),
+        vouched=bool(governance.recognitions(case.ask.body.t)),
     )
 
 
@@ -281,6 +283,8 @@ def _answer(core: Core, case: Case, explanation: Explanation, reachable: frozens
     reach = reach_of(core, judgement, reachable)
     outcome = reach.outcome or outcome_of(judgement)
     causes = causes_shown(core, union(*(each.causes for each in outcomes)), outcome)
+    if any(need.code == VOUCHER for each in outcomes for need in each.needs):
+        causes += map(cause_form, core.carried.causes(core, case.intent))
     told = partial(needs_told, core, case.intent, judgements=judgement.classes)
     needs = told(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(

@@ -10,6 +10,7 @@ from typing import Any, Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
+from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pursuit import ENDED, UNDECIDED
 from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.client.forms import (
@@ -100,11 +101,18 @@ def file_step(
             keep_sources(
                 core, form.sources, {each.asset: asset_id(core, each.asset) for each in form.outputs}
             )
-        core.file(
-            drafted.intent, drafted.offered, together=form.together, attests=has_device(core, form.context)
-        )
+        waits = {"attests": has_device(core, form.context), "collects": _lacks_vouchers(core, drafted)}
+        core.file(drafted.intent, drafted.offered, together=form.together, **waits)
         _let_begin(core, drafted.intent.id, form.run)
     return drafted.intent.id
+
+
+def _lacks_vouchers(core: Core, drafted: Draft) -> bool:
+    """Whether a voucher can be collected that the node does not hold yet."""
+    own = (
+        standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if drafted.vouchable else ()
+    )
+    return bool(drafted.vouchable.difference(*(each.record.body.statement.entries for each in own)))
 
 
 def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:

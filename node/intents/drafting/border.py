@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Final
 
@@ -17,15 +17,18 @@ import msgspec
 
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.explain import supposing
-from comity.attestation.judgement.following import EVERY, Classed, inherited, packed
+from comity.attestation.judgement.following import EVERY, Classed, inherited, packed, unpacked
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
+from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.aftermath import against
 from comity.attestation.machines.releasing import lets_cross
+from comity.attestation.machines.vouching import Examiner, stated
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
+from comity.node.core.vouching import carried_from, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.versions import lineage_problem, require_up_to_date
@@ -40,13 +43,14 @@ from comity.protocol.column_classes import column_key
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Crossing
+from comity.protocol.execution import Crossing, Vouched
 from comity.protocol.governance_state import GovernanceState
-from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
+from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
 from comity.protocol.outcome import union
 from comity.protocol.relied import lineage_of
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import PERIOD
+from comity.protocol.vouchers import Destination, ToVouch, origin_of, stands_for
 
 ROUNDS_MAX: Final = 16
 """Borders that the data of one step cross in a row, from one of its outputs to the next."""
@@ -54,12 +58,17 @@ ROUNDS_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class _Data:
-    """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns."""
+    """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns.
+
+    If they come from a recognised coalition, `versions` are the ids of their records there.
+    """
 
     slots: tuple[Slot, ...]
     state: GovernanceState
     columns: Mapping[str, frozenset[bytes]]
     marked: bool = False
+    vouched: Vouched | None = None
+    versions: tuple[bytes, ...] = ()
 
 
 def shares_of(step: Division, defaults: Defaults) -> dict[Core, Share]:
@@ -97,17 +106,25 @@ class _Border:
         forms = [form for output in outputs.values() for form in output.forms]
         crossings: dict[str, tuple[Crossing, ...]] = {}
         crossed: dict[bytes, tuple[Slot, ...]] = {}
+        vouchable: set[bytes] = set()
         for asset, output in outputs.items():
             data = [each for name in sorted(output.inputs) for each in self._crossing(core, name, asset)]
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
                 _require_agreed(core, asset, self._purpose, data)
-                made = {_origin(core, each.slots): each for each in data}
+                made = {_origin(core, each): each for each in data}
                 crossings[asset] = tuple(_crossed(core, *each, output.forms) for each in sorted(made.items()))
                 crossed |= {origin: each.slots for origin, each in made.items()}
+                vouchable.update(_vouchable(core, asset, self._purpose, data))
         is_whole = len(outputs) == len(self._step.outputs)
         return replace(
-            whole, outputs=forms, inputs=inputs, crossings=crossings, crossed=crossed, is_whole=is_whole
+            whole,
+            outputs=forms,
+            inputs=inputs,
+            crossings=crossings,
+            crossed=crossed,
+            vouchable=frozenset(vouchable),
+            is_whole=is_whole,
         )
 
     def _known(self, core: Core, asset: str) -> list[InputForm]:
@@ -132,13 +149,13 @@ class _Border:
             self._require_sound(version, output)
         if (core, asset) not in self._inputs:
             alike: dict[bytes, list[_Data]] = {}
-            for data in map(_of_version, versions):
+            recognised = carried_from(core)
+            for data in (_of_version(each, core, recognised) for each in versions):
                 classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
-                alike.setdefault(encode([data.state, classes, data.marked]), []).append(data)
-            self._inputs[core, asset] = [
-                replace(some[0], slots=tuple(sorted(each.slots[0] for each in some)))
-                for some in alike.values()
-            ]
+                alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
+                    data
+                )
+            self._inputs[core, asset] = [each for some in alike.values() for each in _joined(some)]
         return self._inputs[core, asset]
 
     def _require_sound(self, version: Version, output: str) -> None:
@@ -174,9 +191,18 @@ def _is_of_partner(core: Core, asset: str) -> bool:
     return is_others and governance_in(core).governs(asset)
 
 
-def _of_version(version: Version) -> _Data:
-    """A version with all that any coalition says of it."""
+def _joined(alike: list[_Data]) -> Iterator[_Data]:
+    """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
+    alike, most = sorted(alike, key=lambda each: each.slots), VOUCHED_MAX if alike[0].vouched else len(alike)
+    for some in (alike[at : at + most] for at in range(0, len(alike), most)):
+        versions = tuple(sorted(i for each in some for i in each.versions))
+        yield replace(some[0], slots=tuple(each.slots[0] for each in some), versions=versions)
+
+
+def _of_version(version: Version, into: Core, recognised: Sequence[Core]) -> _Data:
+    """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
     found: list[_Data] = []
+    lower, vouched = next((each for each in recognised if each in version.records), None), None
     for core, state in version.states().items():
         made = version.records[core]
         relied, _ = lineage_of((made.id,), core.holdings.get)
@@ -184,10 +210,36 @@ def _of_version(version: Version) -> _Data:
             against(core.holdings, made, core.clock.now()) if core.holdings.adverse_about({made.id}) else None
         )
         classed = inherited(governance_in(core), [Input(made, state)], relied)
-        found.append(_Data((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked))
-    data = _merged(found)
+        data = _Data((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
+        if core is lower:
+            vouched = Vouched(core.coalition, stated(core.holdings, governance_in(core), Input(made, state)))
+            # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
+            named = _translated(into, vouched).data_classes
+            data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
+        found.append(data)
+    data = replace(_merged(found), vouched=vouched, versions=(version.records[lower].id,) if lower else ())
     owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
+
+
+def _translated(core: Core, vouched: Vouched) -> GovernanceState:
+    return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
+
+
+def _examiner(core: Core) -> Examiner:
+    return Examiner(core.holdings, governance_in(core), core.identity.member, core.clock.now())
+
+
+def _vouchable(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
+    """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
+    for each in data:
+        for lower in core.coalitions.beside(core) if each.vouched is not None else ():
+            if each.vouched is not None and lower.coalition == each.vouched.coalition:
+                crossing = ToVouch(each.versions, each.vouched.state, asset, purpose)
+                if (objection := _examiner(lower).objection(crossing, core.coalition)) is None:
+                    yield crossing.entry(core.coalition)
+                else:
+                    core.carried.lacks(crossing.entry(core.coalition), objection.cause)
 
 
 def _foreseen(core: Core, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
@@ -238,27 +290,39 @@ def _merged(some: Sequence[_Data]) -> _Data:
     return _Data(slots, state, columns, any(each.marked for each in some))
 
 
-def _origin(core: Core, slots: Sequence[Slot]) -> bytes:
-    """The name of some versions in one coalition. Without this node's secret nobody can test a guess."""
-    return hmac.digest(core.identity.author.salt_key, encode(["crossing", core.coalition, slots]), "sha256")
+def _origin(core: Core, data: _Data) -> bytes:
+    """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
+    if data.vouched is not None:
+        return origin_of(core.coalition, data.versions)
+    return hmac.digest(
+        core.identity.author.salt_key, encode(["crossing", core.coalition, data.slots]), "sha256"
+    )
 
 
 def _crossed(core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm]) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
     classed: Classed = defaultdict(set)
-    for name, keys in data.columns.items():
+    state, said = data.state, dict[str, frozenset[bytes]]()
+    if data.vouched is not None:
+        here = _translated(core, data.vouched)
+        owners = set(state.owners).difference(data.vouched.state.owners).union(here.owners)
+        state = msgspec.structs.replace(state, owners=tuple(sorted(owners)))
+        said = _by_class(unpacked(governance, here.column_classes))
+    for name in data.columns.keys() | said.keys():
+        keys = data.columns.get(name, frozenset[bytes]()).union(said.get(name, ()))
         classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
+        classed[name, ""].update(said.get(name, ()))
         for note in forms[0].column_notes:
             read = {column_key(column_spelled(source)) for source in note.sources}
             if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
                 classed[name, ""].add(column_key(column_spelled(note.name)))
-    state = msgspec.structs.replace(data.state, column_classes=packed(governance, classed))
+    state = msgspec.structs.replace(state, column_classes=packed(governance, classed))
     if not core.is_alone:
         state = msgspec.structs.replace(state, weight=0)
     asset = data.slots[0][1]
     is_named = governance.governs(asset) and core.holdings.epoch.writer_of(asset) == core.identity.member
-    return Crossing(origin=origin, state=state, asset=asset if is_named else None, marked=data.marked)
+    return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
 
 
 def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data]) -> None:
@@ -275,7 +339,9 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
     outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
     for owner in sorted(outside) if not core.is_alone else ():
         now = core.clock.now()
-        if not any(
+        if stands_for(owner):
+            _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
+        elif not any(
             lets_cross(each.holdings, owner, core.coalition, asset, purpose, now) for each in core.coalitions
         ):
             seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
@@ -285,4 +351,23 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
                 409,
                 f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
                 f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+            )
+
+
+def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequence[_Data]) -> None:
+    """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
+    for each in (
+        each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
+    ):
+        held: dict[Core, list[bytes]] = {}
+        for holder, made in (found for slot in each.slots for found in core.coalitions.versions_in(slot)):
+            held.setdefault(holder, []).append(made.id)
+        if all(_examiner(holder).not_agreeing(tuple(ids), [owner], to) for holder, ids in held.items()):
+            raise Refused(
+                "crossing_not_agreed",
+                f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"
+                f" that their owners agree to a crossing into {core.name}",
+                409,
+                "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
+                f" publish --type cross --to {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME",
             )

@@ -26,6 +26,7 @@ from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import VerifiedRecord
+from comity.protocol.vouchers import stands_for
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,9 @@ class Version:
         states, found = self.states(), dict[str, list[Core]]()
         for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
             own = [core for core in states if was_member(core.holdings.chain, owner)]
+            if not own and any(stands_for(owner, core.coalition) for core in states):
+                # The record in that coalition names the owners themselves.
+                continue
             if not own:
                 found[owner] = [core for core in states if not core.is_alone]
             elif owning := [core for core in own if owner in states[core].owners]:

@@ -7,7 +7,7 @@ credential, and its signature. Signed policy says which assets are governed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 from typing import Final, TypeAlias
 
@@ -72,6 +72,7 @@ class Share(StepForm):
     Attributes:
         crossings: by output, the data that it is made from and that only other coalitions have records of.
         crossed: the versions behind each origin of the crossings. Only this node knows them.
+        vouchable: the entries of those crossings that this node would vouch for itself.
         is_whole: whether the share has all outputs of the step.
         way: the way that another coalition has chosen for the step; None if this one chooses.
         purpose_known: whether a policy of another coalition names the purpose.
@@ -79,6 +80,7 @@ class Share(StepForm):
 
     crossings: Mapping[str, tuple[Crossing, ...]] = field(default_factory=dict[str, tuple[Crossing, ...]])
     crossed: Mapping[bytes, tuple[Slot, ...]] = field(default_factory=dict[bytes, tuple[Slot, ...]])
+    vouchable: frozenset[bytes] = frozenset()
     is_whole: bool = True
     way: Way | None = None
     purpose_known: bool = False
@@ -93,6 +95,7 @@ class Draft:
     dedup: bytes
     dedup_before: bytes
     """The same with the code as earlier releases of the bridge name it."""
+    vouchable: frozenset[bytes] = frozenset()
 
 
 def is_governed(core: Core, form: StepForm) -> bool:
@@ -261,7 +264,9 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     offered = [ticket] if ticket is not None else []
     if form.context is not None:
         offered.append(attestation(core, intent.id, form.context, sources_named(classes)))
-    return Draft(intent, tuple(offered), dedup, before)
+    return Draft(
+        intent, tuple(offered), dedup, before, form.vouchable if isinstance(form, Share) else frozenset()
+    )
 
 
 def _is_outside(core: Core) -> bool:
@@ -458,7 +463,7 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
 
 
 def case_of(core: Core, drafted: Draft) -> Case:
-    """The case of an ask that is never sent, from the records that this node holds."""
+    """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
     holdings, governance = core.holdings, governance_in(core)
     try:
         intent = verify(drafted.intent, holdings.directory).as_a(Intent)
@@ -471,4 +476,4 @@ def case_of(core: Core, drafted: Draft) -> Case:
     ask = core.identity.author.write_verified(
         holdings.directory, body, at=t, subject=(intent.id,), realm=intent.header.realm
     )
-    return build_case(governance, holdings, intent, ask, relied.all())
+    return replace(build_case(governance, holdings, intent, ask, relied.all()), foreseen=drafted.vouchable)

@@ -18,6 +18,7 @@ from comity.node.coalition.governance_files import (
     ClassEntry,
     PolicyFile,
     PurposeEntry,
+    RecognitionEntry,
     ReleaseEntry,
 )
 from comity.node.messages.catalogue import Family, page_for
@@ -36,6 +37,7 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
     PolicyFile,
     AssetEntry,
     PurposeEntry,
+    RecognitionEntry,
     ReleaseEntry,
     ClassEntry,
 )

@@ -1,0 +1,176 @@
+"""Recognition: the vouchers that count in a coalition, and the state that a recognised coalition's data have in it.
+
+Spec: docs/spec/recognition.md sections 3 and 4.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from comity.attestation.authority.recognised import Quorum, quorum_behind
+from comity.attestation.judgement.case import Governance
+from comity.protocol.column_classes import PLAIN
+from comity.protocol.execution import Actuation, Ask, Crossing, Intent, ItemClass, Permit
+from comity.protocol.governance import Recognition
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.outcome import contains
+from comity.protocol.relied import relied_on
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.vouchers import Voucher, entry_of, stand_in
+
+Key = tuple[str, bytes, bytes]
+"""A carrier, the coalition that it carries from, and an entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """A voucher that counts, with the recognition under which it does."""
+
+    record: VerifiedRecord[Voucher]
+    recognition: Recognition
+    quorum: Quorum
+
+    def covered(self) -> Iterator[Key]:
+        said = self.record.body.statement
+        return ((said.carrier, said.coalition, entry) for entry in said.entries)
+
+
+def accepted(
+    record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
+) -> Accepted | None:
+    """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
+    said = record.body.statement
+    recognition = governance.recognitions(t).get(said.coalition)
+    if recognition is None or (said.to, said.carrier) != (governance.epoch.coalition, record.member):
+        return None
+    quorum = quorum_behind(record.body, find) if t < said.not_after else None
+    if quorum is None or all(each.id != recognition.epoch for each in quorum.chain):
+        return None
+    return Accepted(record, recognition, quorum)
+
+
+def vouchers_among(records: Mapping[bytes, AnyRecord], governance: Governance, t: int) -> dict[Key, Accepted]:
+    """The vouchers among some records that count at t, by the crossings that they cover."""
+    named = sorted(only(Voucher, records.values()), key=lambda each: (each.body.not_after, each.id))
+    found = (accepted(each, governance, records.get, t) for each in named)
+    return {key: each for each in found if each is not None for key in each.covered()}
+
+
+def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing) -> Key | None:
+    """The key of the voucher that a crossing needs; None if it names no coalition."""
+    if crossing.vouched is None:
+        return None
+    entry = entry_of(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
+    return intent.member, crossing.vouched.coalition, entry
+
+
+def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]) -> set[Key]:
+    """The keys of the vouchers that the crossings of some classes need."""
+    return {key for group in groups for each in group.crossings if (key := key_of(intent, group, each))}
+
+
+def classes_behind(intent: Intent, asset: str) -> list[ItemClass]:
+    """The classes of an asset in an intent, and the classes that the same work makes them from."""
+    wanted = {index for index, group in enumerate(intent.classes) if group.asset == asset}
+    for index in reversed(range(max(wanted, default=0) + 1)):
+        wanted.update(intent.classes[index].parents if index in wanted else ())
+    return [group for index, group in enumerate(intent.classes) if index in wanted]
+
+
+def crossings_behind(
+    intent: VerifiedRecord[Intent], groups: Sequence[ItemClass], find: Callable[[bytes], AnyRecord | None]
+) -> Iterator[tuple[str, bytes, Key]]:
+    """The crossings that need a voucher for some classes: their own, and those of their inputs.
+
+    Each comes with the asset that it has crossed into, and its origin.
+    """
+    inputs = only(Actuation, map(find, sorted({i for group in groups for i in group.all_inputs()})))
+    vouched = {
+        (each.body.intent, each.body.asset)
+        for each in inputs
+        if (it := each.header.governance) and it.vouched
+    }
+    asked = [(intent, groups)]
+    for made_by, asset in sorted(vouched):
+        asked += ((each, classes_behind(each.body, asset)) for each in only(Intent, [find(made_by)]))
+    for record, some in asked:
+        for group in some:
+            yield from (
+                (group.asset, c.origin, key) for c in group.crossings if (key := key_of(record, group, c))
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Vouching:
+    """What a quorum has vouched for: the data behind some origins, as they crossed into an asset."""
+
+    asset: str
+    origins: tuple[bytes, ...]
+    by: Accepted
+
+
+def vouchings(
+    permit: Permit,
+    groups: Sequence[ItemClass],
+    find: Callable[[bytes], AnyRecord | None],
+    governance: Governance,
+) -> list[Vouching]:
+    """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch."""
+    ask, intent = find(permit.ask), find(permit.intent)
+    if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
+        return []
+    relied, _ = relied_on(ask.body, intent, find)
+    held, found = (
+        vouchers_among(relied, governance, permit.t),
+        dict[tuple[str, bytes], tuple[set[bytes], Accepted]](),
+    )
+    for asset, origin, key in crossings_behind(intent, groups, find):
+        if key in held:
+            found.setdefault((asset, held[key].record.id), (set(), held[key]))[0].add(origin)
+    return [Vouching(which[0], tuple(sorted(found[which][0])), found[which][1]) for which in sorted(found)]
+
+
+def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:
+    """The classes in a state that a recognition does not translate."""
+    names = {*state.data_classes, *(each.column_class for each in state.column_classes)}
+    return sorted(names - recognition.classes.keys())
+
+
+def translated(state: GovernanceState, recognition: Recognition, members: Collection[str]) -> GovernanceState:
+    """A recognised coalition's state in the names of this one. One owner stands for those that are not members here."""
+    names = recognition.classes
+    columns = (
+        msgspec.structs.replace(each, column_class=names.get(each.column_class, each.column_class))
+        for each in state.column_classes
+    )
+    owners = {stand_in(recognition.coalition, recognition.name), *(o for o in state.owners if o in members)}
+    return msgspec.structs.replace(
+        state,
+        owners=tuple(sorted(owners)),
+        data_classes=tuple(sorted({names.get(name, name) for name in state.data_classes})),
+        column_classes=tuple(each for each in columns if each.column_class != PLAIN),
+    )
+
+
+def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
+    """Whether a state demands all that another one does."""
+    every = {each.column_class for each in outer.column_classes if each.every}
+    keys = defaultdict[str, set[bytes]](set)
+    for each in outer.column_classes:
+        keys[each.column_class] |= each.key_set()
+    return (
+        (outer.realm, outer.purpose) == (inner.realm, inner.purpose)
+        and outer.tier >= inner.tier
+        and set(outer.owners).issuperset(inner.owners)
+        and set(outer.data_classes).issuperset(inner.data_classes)
+        and contains(outer.restrictions, inner.restrictions)
+        and all(
+            each.column_class in every
+            or (not each.every and each.listing is None and each.key_set() <= keys[each.column_class])
+            for each in inner.column_classes
+        )
+    )

@@ -1,0 +1,230 @@
+"""The carrier: a member of two coalitions that collects vouchers in the lower one, and publishes them in the upper one.
+
+There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `Collection`.
+
+Spec: docs/spec/recognition.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.recognised import signer_of
+from comity.attestation.machines.gathering import certificate_records, within
+from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
+from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.vouching import Examiner
+from comity.protocol.encoding import encode
+from comity.protocol.envelope import SignedRecord, id_of
+from comity.protocol.execution import Transition
+from comity.protocol.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.governance import Revocation
+from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
+from comity.protocol.outcome import Cause
+from comity.protocol.vouchers import Destination, RecognisedEpoch, ToVouch, Voucher, VoucherStatement, Word
+
+RENEW_S: Final = VOUCHER_S // 2
+"""A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""
+SMALL_MAX: Final = 8
+"""Vouchers that a carrier keeps beyond the fewest possible. An ask names at most 256 records, for all carriers."""
+RESENDS_MAX: Final = 16
+"""Times that one member is sent records which it lacks. Each brings a megabyte, or one more generation of ancestors."""
+
+
+@dataclass(frozen=True, slots=True)
+class Looked:
+    """The carrier's own check of a crossing: why it gets no voucher, or where its data may go on to."""
+
+    crossing: ToVouch
+    objection: Cause | None
+    onward: frozenset[Destination]
+    vouchers: tuple[SignedRecord, ...]
+
+
+@dataclass(slots=True)
+class Collection:
+    """One statement on its way to a quorum.
+
+    Attributes:
+        words: by member, of those that have signed.
+        declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
+    """
+
+    holdings: Holdings
+    epoch: EpochState
+    request: AskVoucherFrame
+    words: dict[str, Word] = field(default_factory=dict[str, Word])
+    declined: dict[str, str] = field(default_factory=dict[str, str])
+    _resent: Counter[str] = field(default_factory=Counter[str])
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.words) >= self.epoch.quorum
+
+    def take(self, member: str, answer: Answer) -> AskVoucherFrame | None:
+        """Take a member's answer. Returns the request once more if the member lacks records that are held."""
+        if isinstance(answer, RecordsFrame) and len(answer.records) == len(Word.__struct_fields__):
+            word = Word(*answer.records)
+            said = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
+            if said is not None and said.member == member and not self.is_complete:
+                self.words[member] = word
+                return None
+        self.declined[member] = answer.code if isinstance(answer, DeclineFrame) else "answer_unreadable"
+        self._resent[member] += 1
+        if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
+            return None
+        held = (self.holdings.get(i) for i in answer.missing)
+        lacked = (
+            r for each in held if each for r in certificate_records(self.holdings, each.id) or [each.record]
+        )
+        records = {each.id: each.encoded() for each in within(ASK_BYTES_MAX, lacked)}
+        return msgspec.structs.replace(self.request, records=tuple(records.values())) if records else None
+
+    def lack(self) -> Cause:
+        """Say whose words are missing, each with the code of its answer."""
+        absent = sorted(
+            each for each in self.epoch.members.keys() - self.words.keys() if self.declined.get(each) != ""
+        )
+        members = ", ".join(f"{each} ({self.declined.get(each, 'silent')})" for each in absent)
+        said = {"coalition": self.epoch.body.coalition_name, "members": members[:255]}
+        return Cause("voucher_votes_missing", parameters={**said, "quorum": self.epoch.quorum})
+
+
+def _is_readable(word: Word) -> bool:
+    """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
+    try:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=Word)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+@dataclass(frozen=True, slots=True)
+class Carrier:
+    """One member between a coalition and one that recognises it.
+
+    Attributes:
+        author: the member's node in the upper coalition.
+    """
+
+    lower: Holdings
+    upper: Holdings
+    author: Author
+
+    def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, Looked]:
+        """Check crossings as the other members will. Returns the results by entry."""
+        governance, to, found = self.lower.governance(), self.upper.epoch.coalition, dict[bytes, Looked]()
+        if governance is None:
+            return found
+        examiner, destinations = (
+            Examiner(self.lower, governance, self.author.member, now),
+            self._destinations(now),
+        )
+        for each in crossings:
+            objection = examiner.objection(each, to)
+            agreed = (
+                d for d in destinations if not examiner.not_agreeing(each.versions, each.state.owners, d)
+            )
+            vouchers = tuple(examiner.vouchers.values())
+            found[each.entry(to)] = Looked(
+                each, objection.cause if objection else None, frozenset(agreed), vouchers
+            )
+            examiner.vouchers.clear()
+        return found
+
+    def _destinations(self, now: int) -> set[Destination]:
+        """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
+        by_member: dict[str, list[Destination]] = {}
+        for each in sorted(self.upper.every(Transition), key=lambda each: -each.header.at):
+            if each.body.to is not None and each.body.type == "cross" and now < each.body.not_after:
+                wanted = Destination(each.body.to, each.body.asset, each.body.purpose)
+                by_member.setdefault(each.member, []).append(wanted)
+        share = ONWARD_MAX // MEMBERS_MAX
+        return {each for member in self.upper.epoch.members for each in by_member.get(member, [])[:share]}
+
+    def to_take_back(self, looked: Mapping[bytes, Looked], now: int) -> list[SignedRecord]:
+        """Revoke the own vouchers that say more than the checks have found."""
+        body, said = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
+        for voucher in standing_vouchers(self.upper, self.author.member, now):
+            statement = voucher.record.body.statement
+            found = (looked[entry] for entry in statement.entries if entry in looked)
+            if any(each.objection or not each.onward.issuperset(statement.onward) for each in found):
+                said.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
+        return said
+
+    def plan(self, looked: Mapping[bytes, Looked], now: int) -> list[Collection]:
+        """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
+        member, lower = self.author.member, self.lower.epoch.coalition
+        sound = {entry: each for entry, each in looked.items() if each.objection is None}
+        held = vouchers_for(self.upper, ((member, lower, entry) for entry in sound), now)
+        said = {entry: each.record.body.statement for (_, _, entry), each in held.items()}
+        batches = list(_batches(sound))
+        if len({each.record.id for each in held.values()}) <= len(batches) + SMALL_MAX:
+            fresh = (
+                e
+                for e, it in said.items()
+                if now + RENEW_S < it.not_after and sound[e].onward == {*it.onward}
+            )
+            batches = list(_batches({entry: sound[entry] for entry in sound.keys() - set(fresh)}))
+        return [self._collection(each, now) for each in batches]
+
+    def _collection(self, batch: Mapping[bytes, Looked], now: int) -> Collection:
+        epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
+        # The clocks of the others may be behind.
+        end = now + VOUCHER_S - ASK_PAST_S
+        to, member = self.upper.epoch.coalition, self.author.member
+        statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
+        below = within(ASK_BYTES_MAX, {each for looked in batch.values() for each in looked.vouchers})
+        crossings, records = (
+            tuple(each.crossing for each in batch.values()),
+            sorted(r.encoded() for r in below),
+        )
+        return Collection(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
+
+    def voucher(self, collection: Collection, now: int) -> list[SignedRecord]:
+        """The voucher of a complete collection, after the epochs that it needs."""
+        chain = self._chain(now)[: collection.epoch.number + 1]
+        words = tuple(collection.words[member] for member in sorted(collection.words))
+        body = Voucher(NO_SALT, collection.request.statement, words, tuple(each.id for each in chain))
+        return [*chain, self.author.write("voucher", body, now, subject=(collection.epoch.coalition,))]
+
+    def newer_epochs(self, now: int) -> list[SignedRecord]:
+        """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
+        lower = self.lower.epoch.coalition
+        is_known = any(id_of(each.body.epoch) == lower for each in self.upper.every(RecognisedEpoch))
+        return [each for each in self._chain(now) if each.id not in self.upper.state] if is_known else []
+
+    def _chain(self, now: int) -> list[SignedRecord]:
+        own = (each for each in self.upper.every(RecognisedEpoch) if each.member == self.author.member)
+        brought = {each.body.epoch: each.record for each in own}
+        chain: list[SignedRecord] = []
+        for state in self.lower.epochs.values():
+            epoch, before = state.verified.record.encoded(), state.body.previous
+            body = RecognisedEpoch(NO_SALT, epoch, tuple(each.encoded() for each in state.commits))
+            subject = (before,) if before is not None else ()
+            chain.append(
+                brought.get(epoch) or self.author.write("recognised_epoch", body, now, subject=subject)
+            )
+        return chain
+
+
+def _batches(looked: Mapping[bytes, Looked]) -> Iterator[dict[bytes, Looked]]:
+    """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
+    batch, onward, versions, size = dict[bytes, Looked](), frozenset[Destination](), 0, 0
+    for entry, each in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
+        more, larger = len(each.crossing.versions), len(encode(each.crossing))
+        if batch and (
+            each.onward != onward or versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
+        ):
+            yield batch
+            batch, versions, size = {}, 0, 0
+        batch[entry], onward, versions, size = each, each.onward, versions + more, size + larger
+    if batch:
+        yield batch

@@ -1,0 +1,55 @@
+"""Finds the vouchers that an intent needs, and those among a member's records that count now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from comity.attestation.judgement.adverse import weigh_adverse
+from comity.attestation.judgement.recognition import Accepted, Key, accepted, crossings_behind
+from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.machines.holdings import Holdings
+from comity.protocol.execution import Intent
+from comity.protocol.verified import VerifiedRecord
+from comity.protocol.vouchers import RecognisedEpoch, Voucher
+
+
+def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> set[Key]:
+    """The vouchers for the crossings of an intent, and for the crossings that its inputs were made from."""
+    governance = holdings.governance()
+    if governance is None or not governance.recognitions(t):
+        return set()
+    return {key for _, _, key in crossings_behind(intent, intent.body.classes, holdings.get)}
+
+
+def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Accepted]:
+    """The vouchers of a carrier that count at t, beginning with the one that ends last."""
+    governance = holdings.governance()
+    unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
+    for record in (holdings.get(i, Voucher) for i in unended):
+        found = accepted(record, governance, holdings.get, t) if record and governance else None
+        if governance is None or record is None or found is None:
+            continue
+        if against := holdings.adverse_about({record.id, record.body.statement.epoch}):
+            relied = {
+                each.id: each for each in (record, *holdings.get_all(record.body.epochs, RecognisedEpoch))
+            }
+            speakers = Speakers(governance.epoch, governance.taxonomy)
+            if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
+                continue
+        yield found
+
+
+def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, Accepted]:
+    """For each of some keys, the voucher that counts at t and ends last, if there is one."""
+    wanted: dict[str, set[Key]] = {}
+    for key in keys:
+        wanted.setdefault(key[0], set()).add(key)
+    found: dict[Key, Accepted] = {}
+    for carrier, lacking in sorted(wanted.items()):
+        for each in standing_vouchers(holdings, carrier, t):
+            covered = lacking.intersection(each.covered())
+            found |= dict.fromkeys(sorted(covered), each)
+            lacking.difference_update(covered)
+            if not lacking:
+                break
+    return found

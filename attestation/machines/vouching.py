@@ -1,0 +1,179 @@
+"""A member of a recognised coalition checks a statement for a voucher, and signs it.
+
+The carrier makes the same checks before it asks, so it knows why a voucher cannot be had. There is no IO.
+
+Spec: docs/spec/recognition.md section 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.findings import Finding, defer, refuse, version_named
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.following import inherited, packed
+from comity.attestation.judgement.lineage import Certificates, Input, read_input, was_member
+from comity.attestation.judgement.recognition import Accepted, Key, classes_behind, covers, key_of
+from comity.attestation.machines.aftermath import is_wrong
+from comity.attestation.machines.held_vouchers import vouchers_for
+from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.releasing import lets_cross
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Actuation, Intent, Observation
+from comity.protocol.frames import DeclineFrame
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.identifiers import pattern_within
+from comity.protocol.limits import LACKED_IDS_MAX, VOUCHED_MAX, VOUCHER_S
+from comity.protocol.outcome import Parameter
+from comity.protocol.relied import lineage_of
+from comity.protocol.verified import VerifiedRecord
+from comity.protocol.vouchers import VOUCHED, Destination, ToVouch, VoucherStatement, stands_for
+
+
+def stated(holdings: Holdings, governance: Governance, made: Input) -> GovernanceState:
+    """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
+    relied, _ = lineage_of((made.actuation.id,), holdings.get)
+    classed: dict[tuple[str, str], set[bytes]] = {}
+    for (name, _), keys in inherited(governance, [made], relied).items():
+        classed.setdefault((name, ""), set()).update(keys)
+    columns = packed(governance, classed)
+    return msgspec.structs.replace(made.state, authority_classes=(), column_classes=columns, vouched=False)
+
+
+class Examiner:
+    """Checks versions for one carrier, at one time, by the records of one member.
+
+    Attributes:
+        missing: the records that the checks so far have lacked.
+        vouchers: the vouchers of coalitions further below that they have relied on, by id.
+    """
+
+    def __init__(self, holdings: Holdings, governance: Governance, carrier: str, t: int) -> None:
+        self._holdings, self._governance, self._carrier, self._t = holdings, governance, carrier, t
+        self.missing: set[bytes] = set()
+        self.vouchers: dict[bytes, SignedRecord] = {}
+        self._agrees: dict[tuple[str, Destination], bool] = {}
+        self._below: dict[tuple[bytes, ...], list[tuple[str, Accepted | None]]] = {}
+
+    def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
+        """Why this member does not vouch for a crossing, or None."""
+        holdings, governance = self._holdings, self._governance
+        relied, lacking = lineage_of(crossing.versions, holdings.get)
+        self.missing.update(lacking)
+        certificates = Certificates(relied)
+        for version in crossing.versions:
+            found = read_input(version, certificates, governance.epochs, governance.edition)
+            if isinstance(found, Finding):
+                return found
+            # Its owners may not have seen this version yet, and then its own mark is still to come.
+            if any(is_wrong(holdings, each, self._t) for each in (version, *found.actuation.body.inputs)):
+                return refuse("version_unsound", **version_named(found.actuation))
+            own = stated(holdings, governance, found)
+            # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
+            columns = crossing.state.column_classes
+            if msgspec.structs.replace(own, column_classes=columns) != crossing.state or not covers(
+                crossing.state, own
+            ):
+                return refuse("state_differs", **version_named(found.actuation))
+        destination = Destination(to, crossing.asset, crossing.purpose)
+        for owner in self.not_agreeing(crossing.versions, crossing.state.owners, destination):
+            return defer("owner_not_agreed", member=owner, asset=crossing.asset, to=to.hex())
+        return None
+
+    def not_agreeing(self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination) -> list[str]:
+        """The owners of some versions that have not agreed to a destination. The carrier agrees by asking."""
+        return [
+            owner for owner in owners if owner != self._carrier and not self._has_agreed(owner, versions, to)
+        ]
+
+    def _has_agreed(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
+        if stands_for(owner) and not was_member(self._governance.epochs.values(), owner):
+            behind = [voucher for name, voucher in self._vouchers_behind(versions) if name == owner]
+            return bool(behind) and all(each is not None and _allows(each, to) for each in behind)
+        if (owner, to) not in self._agrees:
+            self._agrees[owner, to] = lets_cross(self._holdings, owner, to.to, to.asset, to.purpose, self._t)
+        return self._agrees[owner, to]
+
+    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, Accepted | None]]:
+        """For each crossing by which a stand-in came to own some versions: the stand-in, and the voucher in force."""
+        if versions not in self._below:
+            crossed = self._crossed_behind(versions)
+            found = vouchers_for(self._holdings, (key for _, key in crossed if key), self._t)
+            self.vouchers |= {each.record.id: each.record.record for each in found.values()}
+            self._below[versions] = [(owner, found.get(key) if key else None) for owner, key in crossed]
+        return self._below[versions]
+
+    def _crossed_behind(self, versions: tuple[bytes, ...]) -> set[tuple[str, Key | None]]:
+        """The ancestors' crossings with a stand-in. If an ancestor is missing, nothing is known of any."""
+        found, ahead, is_whole = set[tuple[str, Key | None]](), list(versions), True
+        seen: set[object] = set(versions)
+        while ahead:
+            made = self._holdings.get(version := ahead.pop(), Actuation)
+            if made is not None and not _has_stand_in(made):
+                continue
+            intent = self._holdings.get(made.body.intent, Intent) if made is not None else None
+            if made is None or intent is None:
+                self.missing.add(version)
+                is_whole = False
+            elif (intent.id, made.body.asset) not in seen:
+                seen.add((intent.id, made.body.asset))
+                for group in classes_behind(intent.body, made.body.asset):
+                    ahead += (each for each in group.all_inputs() if each not in seen)
+                    seen.update(group.all_inputs())
+                    for each in group.crossings:
+                        key = key_of(intent, group, each)
+                        owners = filter(stands_for, each.state.owners)
+                        found.update((o, key if key and stands_for(o, key[1]) else None) for o in owners)
+        return found if is_whole else set()
+
+
+def _has_stand_in(made: VerifiedRecord[Actuation]) -> bool:
+    return made.header.governance is not None and any(map(stands_for, made.header.governance.owners))
+
+
+def _allows(voucher: Accepted, wanted: Destination) -> bool:
+    return any(
+        each.to == wanted.to
+        and pattern_within(wanted.asset, each.asset)
+        and each.purpose in ("", wanted.purpose)
+        for each in voucher.record.body.statement.onward
+    )
+
+
+def word_on(
+    holdings: Holdings, author: Author, statement: VoucherStatement, crossings: Sequence[ToVouch], now: int
+) -> SignedRecord | DeclineFrame:
+    """Sign a statement, or say why not. The caller stores the observation before it answers."""
+    governance, epoch = holdings.governance(), holdings.epoch
+    if governance is None:
+        return DeclineFrame("governance_missing")
+    if (statement.coalition, statement.epoch) != (epoch.coalition, epoch.id):
+        return DeclineFrame("epoch_other", f"this node is in epoch {epoch.number}")
+    if not now < statement.not_after <= now + VOUCHER_S:
+        return DeclineFrame("clock", f"the voucher would end {statement.not_after - now} s from this clock")
+    count = sum(len(each.versions) for each in crossings)
+    is_whole = count <= VOUCHED_MAX and statement.entries == tuple(
+        each.entry(statement.to) for each in crossings
+    )
+    if not is_whole or statement.carrier not in epoch.members:
+        return DeclineFrame(
+            "not_vouched", "the statement is not about these crossings, or its carrier is no member"
+        )
+    examiner = Examiner(holdings, governance, statement.carrier, now)
+    objections = [found.cause.code for each in crossings if (found := examiner.objection(each, statement.to))]
+    objections += (
+        "owner_not_agreed"
+        for each in crossings
+        for onward in statement.onward
+        if examiner.not_agreeing(each.versions, each.state.owners, onward)
+    )
+    if objections and examiner.missing:
+        return DeclineFrame("records_missing", missing=tuple(sorted(examiner.missing))[:LACKED_IDS_MAX])
+    if objections:
+        return DeclineFrame("not_vouched", objections[0])
+    about: dict[str, Parameter] = {"carrier": statement.carrier, "to": statement.to.hex(), "versions": count}
+    body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=about)
+    return author.write("observation", body, now, subject=(statement.digest(),), outcome="observed")

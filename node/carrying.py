@@ -1,0 +1,253 @@
+"""The task that collects and renews vouchers for one coalition, in the node's other coalitions that it recognises.
+
+A round for the intents that wait comes at once. A round over all versions that have crossed comes when a record
+arrives that may bear on them, and every few minutes. Spec: docs/spec/recognition.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from comity.attestation.machines.carrying import Carrier, Collection, Looked
+from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.requester_events import AskAgain
+from comity.node.core.answering import answer_peer
+from comity.node.core.core import Core
+from comity.node.core.heads import own_heads
+from comity.node.core.service import PULL_TIMEOUT_S, Service
+from comity.node.core.vouching import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
+from comity.node.messages.terms import cause_form
+from comity.node.store.rows import DAY_S
+from comity.protocol.errors import DecodeError
+from comity.protocol.execution import Actuation, Intent
+from comity.protocol.frames import AskVoucherFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
+from comity.protocol.outcome import Cause
+from comity.protocol.vouchers import ToVouch
+
+log = structlog.get_logger("comity.node")
+
+LOOK_EVERY_S: Final = 1.0
+"""Seconds between two looks at whether something has changed. A look costs nothing if nothing has."""
+ROUND_EVERY_S: Final = 600.0
+"""The longest time between two rounds over all versions. An owner's agreement can end by time alone."""
+RENEWED_DAYS: Final = 90
+"""Days for which the node renews the vouchers behind a version that is no longer the newest. Results that are made
+from it need them to cross further."""
+AT_ONCE: Final = 64
+"""Versions, and crossings, that are looked at before the worker does something else."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Made:
+    """An own version, and its crossings from one coalition."""
+
+    id: bytes
+    at: int
+    slot: tuple[str, str, str]
+    crossings: tuple[ToVouch, ...]
+
+
+@dataclass
+class _Border:
+    """The node's work between a coalition and one that recognises it."""
+
+    upper: Service
+    lower: Service
+    _made: list[_Made] = field(default_factory=list[_Made])
+    _crossings: dict[tuple[bytes, str], tuple[ToVouch, ...]] = field(
+        default_factory=dict[tuple[bytes, str], tuple[ToVouch, ...]]
+    )
+    """By intent and asset: the partitions of one step share their crossings."""
+    _place: int = 0
+    _logged: deque[str] = field(default_factory=lambda: deque[str](maxlen=LACKS_KEPT_MAX))
+    _seen: object = None
+    _due: float = 0.0
+    _pause: float = 0.0
+    """Seconds until the next try if a voucher could not be collected; otherwise 0."""
+
+    @property
+    def _carrier(self) -> Carrier:
+        return Carrier(self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author)
+
+    async def go_on(self, *, is_called: bool) -> None:
+        """Make the rounds that are due."""
+        if is_called:
+            await self._round([])
+        upper, lower = self.upper.core, self.lower.core
+        seen = (
+            (upper.holdings.epoch.id, upper.carried.arrived["transition"]),
+            (lower.holdings.epoch.id, lower.carried.arrived.total()),
+            self.lower.connected() if self._pause else None,
+        )
+        if seen != self._seen or trio.current_time() >= self._due:
+            self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
+            while await self.upper.call(self._read_made):
+                pass
+            crossings: list[ToVouch] = []
+            for at in range(0, len(self._made), AT_ONCE):
+                crossings += await self.upper.call(self._still_wanted, self._made[at : at + AT_ONCE])
+            await self._round(crossings)
+
+    def _read_made(self) -> bool:
+        """Read some more of the own versions that have crossings. Returns whether there were any."""
+        core = self.upper.core
+        filed = core.store.filed(CARRIED, self._place, AT_ONCE)
+        for made in core.holdings.get_all((each.id for each in filed), Actuation):
+            body, which = made.body, (made.body.intent, made.body.asset)
+            if (
+                which not in self._crossings
+                and (intent := core.holdings.get(body.intent, Intent)) is not None
+            ):
+                groups = (each for each in intent.body.classes if each.asset == body.asset)
+                self._crossings[which] = tuple(crossings_from(core, self.lower.core, intent, groups))
+            if crossings := self._crossings.get(which):
+                self._made.append(
+                    _Made(made.id, made.header.at, (body.asset, body.partition, made.header.realm), crossings)
+                )
+        self._place = filed[-1].place if filed else self._place
+        return bool(filed)
+
+    def _still_wanted(self, versions: Sequence[_Made]) -> list[ToVouch]:
+        core = self.upper.core
+        since = core.clock.now() - RENEWED_DAYS * DAY_S
+        wanted = (
+            m for m in versions if since < m.at or any(h.actuation == m.id for h in own_heads(core, *m.slot))
+        )
+        return [each for made in wanted for each in made.crossings]
+
+    def _under_way(self) -> list[ToVouch]:
+        """The crossings of the intents that wait, or may still begin."""
+        core, now = self.upper.core, self.upper.core.clock.now()
+        open_ones = [
+            each
+            for each in core.requester.pursuits()
+            if each.standing in UNDECIDED or (each.permit is not None and now < each.permit.body.expires)
+        ]
+        found = (
+            crossings_from(core, self.lower.core, each.intent, each.intent.body.classes) for each in open_ones
+        )
+        return [each for some in found for each in some]
+
+    async def _round(self, made: Sequence[ToVouch]) -> None:
+        """Take back the vouchers that no longer hold, and collect those that are due."""
+        upper, core = self.upper, self.upper.core
+        under_way = await upper.call(self._under_way)
+        crossings = list({id(each): each for each in (*under_way, *made)}.values())
+        looked: dict[bytes, Looked] = {}
+        for at in range(0, len(crossings), AT_ONCE):
+            looked |= await upper.call(
+                partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
+            )
+        is_whole = True
+        for collection in await upper.call(self._planned, looked):
+            await self._collect(collection)
+            await upper.call(self._publish, collection)
+            is_whole &= collection.is_complete
+        if not is_whole:
+            self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
+            self._due = min(self._due, trio.current_time() + self._pause)
+        elif made:
+            self._pause = 0.0
+
+    def _planned(self, looked: dict[bytes, Looked]) -> list[Collection]:
+        core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
+        for entry, each in looked.items():
+            if each.objection is not None:
+                self._note([entry], each.objection)
+        if taken_back := carrier.to_take_back(looked, now):
+            log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
+        if said := [*carrier.newer_epochs(now), *taken_back]:
+            core.publish(said)
+        return carrier.plan(looked, now)
+
+    async def _collect(self, collection: Collection) -> None:
+        """Ask all members, until a quorum has signed or all have answered."""
+        lower, own = self.lower, self.lower.core.identity.member
+
+        async def ask(member: str) -> None:
+            request: AskVoucherFrame | None = collection.request
+            while request is not None:
+                payload = encode_frame(request)
+                if member == own:
+                    answer = await lower.call(answer_peer, lower.core, payload, admitted=True)
+                else:
+                    answer = await lower.answer_of(member, payload)
+                request = await lower.call(_taken, collection, member, answer) if answer else None
+            if collection.is_complete:
+                nursery.cancel_scope.cancel()
+
+        members = collection.epoch.members.keys() & {own, *lower.connected()}
+        if len(members) < collection.epoch.quorum:
+            # Each word is a record. Nobody has to sign in vain, again and again.
+            collection.declined = dict.fromkeys(members, "")
+            return
+        with trio.move_on_after(3 * PULL_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for member in sorted(members):
+                    nursery.start_soon(lower.unharmed, member, partial(ask, member))
+
+    def _publish(self, collection: Collection) -> None:
+        core = self.upper.core
+        self._note(
+            collection.request.statement.entries, None if collection.is_complete else collection.lack()
+        )
+        if collection.is_complete:
+            core.publish(self._carrier.voucher(collection, core.clock.now()))
+
+    def _note(self, entries: Sequence[bytes], cause: Cause | None) -> None:
+        """Keep the reason why some crossings have no voucher, and log it if it is new."""
+        for entry in entries:
+            self.upper.core.carried.lacks(entry, cause)
+        if cause is not None and (reason := cause_form(cause).in_words()) not in self._logged:
+            self._logged.append(reason)
+            log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
+
+
+def _taken(collection: Collection, member: str, answer: object) -> AskVoucherFrame | None:
+    try:
+        frame = decode_answer(answer if isinstance(answer, bytes) else b"")
+    except DecodeError:
+        frame = ProblemFrame("frame_wrong")
+    return collection.take(member, frame)
+
+
+async def carry(service: Service) -> None:
+    """Carry vouchers into the coalition of a service, until cancelled."""
+    core, borders = service.core, dict[Core, _Border]()
+    called, changed, looked_at = service.vouchers_wanted(), None, 0.0
+    while True:
+        is_called, called = called.is_set(), service.vouchers_wanted()
+        if (
+            is_called
+            or changed is None
+            or changed.is_set()
+            or trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
+        ):
+            changed, looked_at = service.governance_changed(), trio.current_time()
+            lower = await service.call(carried_from, core) if service.beside else []
+            borders = {each: borders.get(each) or _Border(service, service.of(each)) for each in lower}
+        waiting = await service.call(_waiting, core) if is_called else []
+        for border in borders.values() if not core.is_set_back else ():
+            await service.unharmed("this node", partial(border.go_on, is_called=is_called))
+        for intent in waiting:
+            await service.call(_ask, core, intent)
+        with trio.move_on_after(LOOK_EVERY_S):
+            await called.wait()
+
+
+def _waiting(core: Core) -> list[bytes]:
+    """The intents whose first ask waits for vouchers."""
+    return [each.intent.id for each in core.requester.under_way() if each.collects and not each.asks]
+
+
+def _ask(core: Core, intent: bytes) -> None:
+    if (pursuit := core.requester.peek(intent)) is not None and not pursuit.asks:
+        core.request(AskAgain(intent))

@@ -1,0 +1,135 @@
+"""Vouchers in the core: a member's answer to a carrier, and the crossings that this node carries itself.
+
+`comity.node.carrying` collects the vouchers. Spec: docs/spec/recognition.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from comity.attestation.judgement.recognition import keys_in
+from comity.attestation.machines.held_vouchers import keys_needed, standing_vouchers, vouchers_for
+from comity.attestation.machines.vouching import word_on
+from comity.node.core.coalitions import BaseCore, C
+from comity.node.core.crossed import crossed_by
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Actuation, Intent, ItemClass
+from comity.protocol.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.governance import Recognition
+from comity.protocol.limits import VOUCHER_S
+from comity.protocol.outcome import Cause, union
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.vouchers import VOUCHER, ToVouch, origin_of
+
+CARRIED: Final = b"versions that are made from a crossing with a voucher"
+"""Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""
+LACKS_KEPT_MAX: Final = 4_096
+"""Crossings for which the node remembers why they have no voucher."""
+
+
+class Carried:
+    """What a core keeps about vouchers, beside its records.
+
+    Attributes:
+        arrived: how many records have arrived that bear on a voucher, by kind. All adverse records count as one kind.
+    """
+
+    def __init__(self) -> None:
+        self.arrived: Counter[str] = Counter()
+        self._lacks: OrderedDict[bytes, Cause] = OrderedDict()
+
+    def note(self, record: AnyRecord) -> None:
+        if record.is_adverse() or record.header.kind in ("transition", "voucher"):
+            self.arrived["adverse" if record.is_adverse() else record.header.kind] += 1
+
+    def lacks(self, entry: bytes, cause: Cause | None) -> None:
+        """Remember why a crossing has no voucher, or forget it."""
+        self._lacks.pop(entry, None)
+        if cause is not None:
+            self._lacks[entry] = cause
+        if len(self._lacks) > LACKS_KEPT_MAX:
+            self._lacks.popitem(last=False)
+
+    def causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
+        """Why this node has not got the vouchers that an intent needs of it."""
+        keys = (
+            keys_needed(core.holdings, intent, core.clock.now())
+            if self._lacks
+            else set[tuple[str, bytes, bytes]]()
+        )
+        lacking = keys - vouchers_for(core.holdings, keys, core.clock.now()).keys()
+        return union(tuple(self._lacks[entry] for _, _, entry in lacking if entry in self._lacks))
+
+
+def recognitions_in(core: BaseCore) -> dict[bytes, Recognition]:
+    governance = core.holdings.governance()
+    return governance.recognitions(core.clock.now()) if governance is not None else {}
+
+
+def carried_from(core: C) -> list[C]:
+    """The node's other coalitions that a coalition recognises, if the organization takes part in both."""
+    recognised, every = recognitions_in(core), core.coalitions
+    beside = every.beside(core) if recognised and every.part_in(core) == "member" else ()
+    return [each for each in beside if each.coalition in recognised and every.part_in(each) == "member"]
+
+
+def crossings_from(
+    core: BaseCore, lower: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]
+) -> Iterator[ToVouch]:
+    """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
+    behind = crossed_by(core, intent.id)
+    for group in groups:
+        for each in group.crossings:
+            if each.vouched is not None and each.vouched.coalition == lower.coalition:
+                versions = sorted(
+                    i for slot in behind.get(each.origin, ()) for i in lower.holdings.promoted_in(slot)
+                )
+                if origin_of(core.coalition, versions) == each.origin:
+                    yield ToVouch(tuple(versions), each.vouched.state, group.asset, intent.body.purpose)
+
+
+def file_carried(core: BaseCore, made: VerifiedRecord[Actuation]) -> None:
+    """Let the node find an own version again if vouchers have to be renewed for it."""
+    is_own = made.member == core.identity.member
+    intent = core.holdings.get(made.body.intent, Intent) if is_own else None
+    groups = (each for each in intent.body.classes if each.asset == made.body.asset) if intent else ()
+    if intent is not None and keys_in(intent, groups):
+        core.store.file_under(CARRIED, made.id)
+
+
+def read_vouchers(core: BaseCore) -> None:
+    """Hold the stored vouchers that may still count. Their headers may be later than their statements."""
+    for member in core.holdings.epoch.members:
+        core.holdings.admit(
+            core.store.of_kind("voucher", member=member, since=core.clock.now() - 2 * VOUCHER_S)
+        )
+
+
+def offer_vouchers(core: BaseCore, members: Iterable[str], brought: Iterable[SignedRecord] = ()) -> None:
+    """Offer the own vouchers in force. They are not in the governance log, so no peer pulls them."""
+    known = {each.id for each in brought}
+    own = standing_vouchers(core.holdings, core.identity.member, core.clock.now())
+    core.offer((each.record.record for each in own if each.record.id not in known), members)
+
+
+def offer_vouchers_lacking(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
+    """If an own vote needs a voucher, offer the requester those that its ask did not bring."""
+    if VOUCHER.encode() in (vote.body_bytes or b""):
+        offer_vouchers(
+            core, (each.member for each in core.holdings.get_all(vote.header.subject, Intent)), attached
+        )
+
+
+def give_word(core: BaseCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
+    """Answer a carrier. The observation is stored, so the log shows what this organization has vouched for."""
+    if core.is_set_back:
+        return DeclineFrame("store_set_back")
+    author = core.identity.author
+    said = word_on(core.holdings, author, request.statement, request.crossings, core.clock.now())
+    certificate = core.holdings.get(author.authority)
+    if isinstance(said, DeclineFrame) or certificate is None:
+        return said if isinstance(said, DeclineFrame) else DeclineFrame("starting")
+    core.publish([said], ())
+    return RecordsFrame((said.encoded(), certificate.record.encoded()))

@@ -1,0 +1,39 @@
+"""Says which quorum has vouched for what, in the same words for `why`, `lineage`, `verify` and reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from comity.protocol.spelling import assets_as_written
+from comity.protocol.toml_values import date_of
+
+if TYPE_CHECKING:
+    from comity.attestation.judgement.recognition import Vouching
+    from comity.node.client.version_answers import VouchedData
+
+
+def vouched_rows(found: Iterable[Vouching]) -> list[VouchedData]:
+    return [
+        {
+            "asset": each.asset,
+            "origins": [origin.hex() for origin in each.origins],
+            "carrier": each.by.record.member,
+            "coalition": each.by.recognition.coalition.hex(),
+            "name": each.by.recognition.name,
+            "epoch": each.by.quorum.chain[-1].number,
+            "members": len(each.by.quorum.chain[-1].members),
+            "signers": list(each.by.quorum.signers),
+            "until": each.by.record.body.not_after,
+            "voucher": each.by.record.id.hex(),
+        }
+        for each in found
+    ]
+
+
+def vouched_sentence(row: VouchedData) -> str:
+    return (
+        f"{row['name']} ({row['coalition'][:16]}, epoch {row['epoch']}) vouched for data in"
+        f" {assets_as_written(row['asset'])}, until {date_of(row['until'])}: signed by {len(row['signers'])} of"
+        f" {row['members']}, {', '.join(row['signers'])}"
+    )

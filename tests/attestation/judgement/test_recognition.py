@@ -1,0 +1,423 @@
+"""Vouchers in the judgement: what counts above, and each lie of a carrier."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.offline import verify_bundle
+from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
+from comity.attestation.machines.held_vouchers import standing_vouchers
+from comity.protocol.editions import Edition, excess
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Crossing, Item, ItemClass
+from comity.protocol.frames import RecordsFrame
+from comity.protocol.limits import VOUCHER_S
+from comity.protocol.records import decode_body
+from comity.protocol.vouchers import Destination, RecognisedEpoch, ToVouch, origin_of, stand_in
+from next_epochs import commits, successor
+from regions import CLASSES, VOUCHED_RULE, Border, above, answer_of, recognition_of
+from stories import crossing, permit_of, released, roots_of, share
+from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, World
+
+EAST, WEST = "east.example", "west.example"
+REGION = (NORTH, SOUTH, EAST, WEST)
+"""NORTH carries what SOUTH has made."""
+SEEN = """
+@id("trusted") @mode("refuse") @reason("seen_{name}")
+forbid(principal, action == Action::"materialize", resource is Asset) when {{ {condition} }};
+"""
+
+
+@dataclass
+class Story:
+    border: Border
+    version: SignedRecord
+    crossing: Crossing
+    wanted: ToVouch
+
+    def decided(self, crossing=None, **changes):
+        now = changes.pop("now", START)
+        return self.border.upper.decide(self.border.intent(crossing or self.crossing, **changes), now=now)
+
+    def regional(self):
+        """The carrier's version above, known to the institute."""
+        self.border.carry(self.wanted)
+        made = self.border.upper[NORTH].actuate(self.decided().permit.record)
+        share(self.border.upper, NORTH, INSTITUTE)
+        return made
+
+    def pooled(self, *inputs, now=START):
+        intent = self.border.upper[INSTITUTE].intent(
+            "shared/pooled", inputs=[i.id for i in inputs], run=f"r{now}"
+        )
+        return self.border.upper.decide(intent, now=now)
+
+
+def told(members=(NORTH, INSTITUTE, BOARD), rules=VOUCHED_RULE, *, ballots=False, **recognised):
+    region = World(REGION, edition=Edition.FOURTH, ballots=ballots)
+    border = Border(region, above(members, recognition_of(region, **recognised), rules=rules), NORTH)
+    border.agree(SOUTH)
+    version = released(region, SOUTH)
+    return Story(border, version, *border.crossing(version))
+
+
+@pytest.fixture
+def story():
+    return told()
+
+
+def codes(pursuit):
+    return pursuit.standing, {cause.code for cause in pursuit.causes} - {"not_admitted"}
+
+
+MISSING = ("deferred", {"voucher_missing"})
+
+
+def rewritten(story, voucher, by=NORTH, **changes):
+    """A voucher that a member has changed and signed anew. Every member above gets it."""
+    body = replace(decode_body(voucher), salt=NO_SALT, **changes)
+    said = story.border.upper[by].node.write("voucher", body, START + 1, subject=voucher.header.subject)
+    story.border.upper.tell(said)
+    return said
+
+
+def collected(story, **changes):
+    """A voucher that nobody above holds, after they got its epochs."""
+    carrier = story.border.carrier
+    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    collection.request = replace(
+        collection.request, statement=replace(collection.request.statement, **changes)
+    )
+    *epochs, voucher = carrier.voucher(story.border.fill(collection), START)
+    story.border.upper.tell(*epochs)
+    return voucher
+
+
+def test_data_count_as_the_quorum_states_them(story):
+    assert codes(story.decided(run="before")) == MISSING
+    story.border.carry(story.wanted)
+    (claim,) = story.decided().permit.body.claims
+    assert claim.state.owners == (NORTH, stand_in(story.border.lower.genesis.id, "region"))
+    assert claim.state.vouched
+    assert [each.code for each in claim.state.restrictions] == ["min_group_rows"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "is_carried", "condition"),
+    [
+        (3, True, "context.input_tier_min == 1 && context.input_weight_min == 640000"),
+        (0, True, "context.input_tier_min == 0 && context.input_weight_min == 640000"),
+        (3, False, "context.input_tier_min == 0 && context.input_weight_min == 0"),
+    ],
+)
+def test_tier_and_weight_count_within_the_limit_and_only_with_a_voucher(limit, is_carried, condition):
+    story = told(rules=SEEN.format(name="so", condition=condition), tier=limit)
+    south = story.border.lower[SOUTH]
+    intent = south.intent("plain/measured")
+    made = south.actuate(permit_of(story.border.lower, intent, south.evidence(intent)))
+    crossed, wanted = story.border.crossing(made)
+    story.border.carry(*[wanted] * is_carried)
+    # The carrier's own word on tier and weight changes nothing.
+    raised = replace(crossed, state=replace(crossed.state, tier=3, weight=999_999))
+    assert "seen_so" in codes(story.decided(raised))[1]
+
+
+def classed(story):
+    """A version whose column `age` is classed, and which SOUTH owns as a member of both coalitions."""
+    south = story.border.lower[SOUTH]
+    intent = south.intent("released", columns=("age", "time", "inst"), run="classed")
+    intent = south.intent(groups=(replace(decode_body(intent).classes[0], items=(Item(2, "a"),)),))
+    return story.border.crossing(south.actuate(permit_of(story.border.lower, intent)))
+
+
+LIES = {
+    "the stand-in": lambda state: replace(state, owners=(SOUTH,)),
+    "an owner of both": lambda state: replace(state, owners=tuple(o for o in state.owners if o != SOUTH)),
+    "an obligation": lambda state: replace(state, restrictions=()),
+    "a data class": lambda state: replace(state, data_classes=("plain",)),
+    "a column class": lambda state: replace(state, column_classes=()),
+    "a column": lambda state: replace(
+        state, column_classes=(replace(state.column_classes[0], keys=bytes(4)),)
+    ),
+    "the purpose": lambda state: replace(state, purpose="other"),
+}
+
+
+@pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
+def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
+    story = told((NORTH, SOUTH, INSTITUTE))
+    crossed, wanted = classed(story)
+    story.border.carry(wanted)
+    assert story.decided(crossed, run="honest").standing == "permitted"
+    assert codes(story.decided(replace(crossed, state=lie(crossed.state)))) == (
+        "refused",
+        {"crossing_altered"},
+    )
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"owners": (NORTH,)}, {"restrictions": ()}, {"tier": 1}, {"weight": 999_999}, {"column_classes": ()}],
+)
+def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story, changes):
+    crossed, wanted = classed(story)
+    story.border.carry(wanted)
+    false = replace(wanted.state, **changes)
+    state = replace(crossed.state, tier=false.tier, owners=(NORTH, *crossed.state.owners))
+    lied = replace(crossed, state=state, vouched=replace(crossed.vouched, state=false))
+    assert "voucher_missing" in codes(story.decided(lied))[1]
+    carrier, asked = story.border.carrier, replace(wanted, state=false)
+    (honest,) = carrier.plan(carrier.look([story.wanted], START), START)
+    statement = replace(honest.request.statement, entries=(asked.entry(story.border.upper.genesis.id),))
+    answer = answer_of(
+        story.border.lower[SOUTH], replace(honest.request, statement=statement, crossings=(asked,)), START
+    )
+    assert (answer.code, answer.detail) == ("not_vouched", "state_differs")
+
+
+def test_a_voucher_is_for_one_version_output_and_purpose(story):
+    story.border.carry(story.wanted)
+    other = replace(story.crossing, origin=origin_of(story.border.upper.genesis.id, [bytes(32)]))
+    assert codes(story.decided(other)) == MISSING
+    assert codes(story.decided(asset="shared/other")) == MISSING
+    assert codes(story.decided(purpose="survival_study")) == MISSING
+
+
+def test_a_voucher_is_for_one_coalition_and_one_carrier():
+    story = told((NORTH, EAST, INSTITUTE))
+    (voucher,) = story.border.carry(story.wanted)
+    rewritten(story, voucher, by=EAST)
+    assert (
+        codes(
+            story.border.upper.decide(
+                Border(story.border.lower, story.border.upper, EAST).intent(story.crossing)
+            )
+        )
+        == MISSING
+    )
+    second = Border(story.border.lower, above((NORTH, BOARD), recognition_of(story.border.lower)), NORTH)
+    body = decode_body(voucher)
+    brought = story.border.upper[NORTH].holdings.get(body.epochs[0]).body
+    second.upper.tell(epoch := second.upper[NORTH].node.write("recognised_epoch", brought, START))
+    elsewhere = Story(second, story.version, story.crossing, story.wanted)
+    rewritten(elsewhere, voucher, epochs=(epoch.id,))
+    rewritten(
+        elsewhere, voucher, epochs=(epoch.id,), statement=replace(body.statement, to=second.upper.genesis.id)
+    )
+    assert codes(elsewhere.decided()) == MISSING
+
+
+FORGERIES = {
+    "too few": lambda story, body: {"words": body.words[:2]},
+    "one twice": lambda story, body: {"words": (*body.words[:2], body.words[0])},
+    "another's certificate": lambda story, body: {
+        "words": (*body.words[:2], replace(body.words[2], certificate=body.words[0].certificate))
+    },
+    "longer": lambda story, body: {"statement": replace(body.statement, not_after=body.not_after + 1)},
+    "onward": lambda story, body: {
+        "statement": replace(body.statement, onward=(Destination(bytes(32), "*/**"),))
+    },
+    "no epoch": lambda story, body: {"epochs": (story.border.upper.common[0].id,)},
+}
+
+
+@pytest.mark.parametrize("forged", FORGERIES.values(), ids=FORGERIES)
+def test_a_carrier_cannot_forge_a_quorum(story, forged):
+    voucher = collected(story)
+    rewritten(story, voucher, **forged(story, decode_body(voucher)))
+    assert codes(story.decided(run="forged")) == MISSING
+    rewritten(story, voucher)
+    assert story.decided().standing == "permitted"
+
+
+def test_a_carrier_cannot_found_a_region_of_its_own(story):
+    own = World((NORTH,), edition=Edition.FOURTH)
+    false = Border(own, story.border.upper, NORTH)
+    made = own[NORTH].actuate(permit_of(own, own[NORTH].intent("plain/x")))
+    wanted = ToVouch(
+        (made.id,), replace(made.header.governance, authority_classes=()), story.wanted.asset, "care"
+    )
+    (voucher,) = false.carry(wanted)
+    statement = decode_body(voucher).statement
+    region, entries = story.border.lower.genesis.id, (story.wanted.entry(statement.to),)
+    rewritten(story, voucher, statement=replace(statement, coalition=region, entries=entries))
+    assert codes(story.decided()) == MISSING
+
+
+def test_members_sign_for_a_day_at_most(story):
+    carrier = story.border.carrier
+    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    longer = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
+    assert (
+        answer_of(story.border.lower[SOUTH], replace(collection.request, statement=longer), START).code
+        == "clock"
+    )
+
+
+def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
+    carrier = story.border.carrier
+    (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
+    honest = answer_of(story.border.lower[SOUTH], collection.request, START)
+    for answer in (honest, RecordsFrame((b"a", b"b")), RecordsFrame((bytes(40_000),) * 2), RecordsFrame()):
+        collection.take(EAST, answer)
+    assert collection.words == {}
+    story.border.fill(collection, down=(EAST, WEST))
+    assert collection.lack().parameters["members"] == f"{EAST} (answer_unreadable), {WEST} (silent)"
+
+
+@pytest.mark.parametrize("ballots", [False, True])
+def test_any_member_can_bring_the_epoch_that_a_carrier_hides(ballots):
+    story = told(ballots=ballots)
+    story.border.carry(story.wanted)
+    region, upper = story.border.lower, story.border.upper
+    later = successor(region, START - 10, certificate="ballot" if ballots else "unanimous")
+    chosen = commits(region, later, REGION[:3] * ballots)
+
+    def brought(epoch, *chosen):
+        body = RecognisedEpoch(NO_SALT, epoch.encoded(), tuple(each.encoded() for each in chosen))
+        return upper[BOARD].node.write("recognised_epoch", body, START, subject=(region.genesis.id,))
+
+    upper.tell(brought(region.genesis), brought(later, *chosen[:2]) if ballots else brought(upper.genesis))
+    assert story.decided(run="not chosen").standing == "permitted"
+    upper.tell(brought(later, *chosen), only=[BOARD, INSTITUTE])
+    assert codes(story.decided(run="hidden")) == ("deferred", {"voucher_missing", "voucher_struck"})
+    for member in region.members.values():
+        member.holdings.adopt(later, commits=chosen)
+    (renewed,) = story.border.carry(story.wanted)
+    assert len(decode_body(renewed).epochs) == 2
+    assert story.decided().standing == "permitted"
+
+
+def test_a_voucher_from_before_the_pin_or_after_the_end_does_not_count():
+    for recognised in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
+        story = told(**recognised)
+        story.border.upper.tell(collected(story))
+        assert story.decided(now=START + 5).standing == "deferred"
+
+
+def test_a_class_without_a_translation_refuses():
+    story = told(classes={name: CLASSES[name] for name in CLASSES if name != "quasi_identifier"})
+    crossed, _ = classed(story)
+    (cause,) = (each for each in story.decided(crossed).causes if each.code == "class_untranslated")
+    assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
+
+
+def test_a_result_needs_a_voucher_for_each_input(story):
+    regional, upper = story.regional(), story.border.upper
+    assert story.pooled(regional).permit.body.claims[0].state.vouched
+    own = upper[INSTITUTE].actuate(permit_of(upper, upper[INSTITUTE].intent("plain/own")))
+    for inputs in ((regional, own), ()):
+        assert codes(story.pooled(*inputs)) == ("deferred", {"input_not_vouched"})
+    both = story.border.intent(story.crossing, crossing(NORTH), run="internal")
+    assert codes(upper.decide(both)) == ("deferred", {"input_not_vouched"})
+
+
+def test_an_output_of_the_same_step_passes_its_crossings_on(story):
+    story.border.carry(story.wanted)
+    first = decode_body(story.border.intent(story.crossing)).classes[0]
+    second = ItemClass(f"{NORTH}/shared/second", (Item(generation=1),), parents=(0,))
+    upper = story.border.upper
+    made = upper[NORTH].actuate(permit_of(upper, upper[NORTH].intent(groups=(first, second))), 1)
+    share(upper, NORTH, INSTITUTE)
+    assert story.pooled(made).standing == "permitted"
+    assert codes(story.pooled(made, now=START + VOUCHER_S)) == MISSING
+
+
+def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
+    regional, upper = story.regional(), story.border.upper
+    late = story.pooled(regional, now=START + VOUCHER_S - 100)
+    assert late.permit.body.expires < START + VOUCHER_S
+    assert codes(story.pooled(regional, now=START + VOUCHER_S)) == MISSING
+    assert story.border.carry(story.wanted, now=START + RENEW_S - 100) == []
+    assert len(story.border.carry(story.wanted, now=START + RENEW_S)) == 1
+    assert story.pooled(regional, now=START + VOUCHER_S + 1).standing == "permitted"
+    # What was made stays verifiable.
+    pooled = upper[INSTITUTE].actuate(late.permit.record)
+    report = verify_bundle(
+        export_bundle([pooled.id], upper[INSTITUTE].holdings).encoded(),
+        roots_of(upper),
+        {ENGINE: Edition.FOURTH},
+    )
+    assert (report.level, report.crossed_into) == ("re-judged", ())
+    assert [(each.asset, each.by.quorum.signers) for each in report.vouched] == [
+        (f"{NORTH}/shared/regional", (NORTH, SOUTH, EAST))
+    ]
+
+
+@pytest.mark.parametrize("why", ["wrong", "its input is wrong", "not agreed"])
+def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why):
+    story = told()
+    region = story.border.lower
+    (agreed,) = region[SOUTH].holdings.state.of_kind("transition")
+    regional = story.regional()
+    wrong = story.version.id if why == "wrong" else decode_body(story.version).inputs[0]
+    share(region, SOUTH, EAST)
+    share(region, SOUTH, NORTH)
+    request = story.border.carrier.plan(
+        story.border.carrier.look([story.wanted], START + RENEW_S), START + RENEW_S
+    )[0].request
+    region.tell(
+        region[SOUTH].revoke(agreed.id)
+        if why == "not agreed"
+        else region[SOUTH].verified(wrong, outcome="failed")
+    )
+    assert answer_of(region[EAST], request, START + RENEW_S).code == "not_vouched"
+    assert story.border.carry(story.wanted) == []
+    assert codes(story.pooled(regional)) == MISSING
+
+
+def test_owners_agree_at_every_level(story):
+    alliance, region = story.border.upper, story.border.lower
+    second = Border(
+        alliance, above((INSTITUTE, "nation.example"), recognition_of(alliance, "alliance")), INSTITUTE
+    )
+    pooled = alliance[INSTITUTE].actuate(story.pooled(story.regional()).permit.record)
+    crossed, wanted = second.crossing(pooled)
+
+    def objection(now=START):
+        found = second.carrier.look([wanted], now)[wanted.entry(second.upper.genesis.id)].objection
+        return found and found.parameters["member"]
+
+    assert objection() == NORTH
+    second.agree(NORTH)
+    story.border.carry(story.wanted)
+    assert objection() == stand_in(region.genesis.id, "region")
+    story.border.agree(SOUTH, to=second.upper, asset="*/shared/other")
+    assert story.border.carry(story.wanted) == []
+    (agreed,) = story.border.agree(SOUTH, to=second.upper)
+    story.border.carry(story.wanted)
+    assert len(second.carry(wanted)) == 1
+    state = second.upper.decide(second.intent(crossed)).permit.body.claims[0].state
+    assert state.owners == (stand_in(alliance.genesis.id, "alliance"), INSTITUTE)
+    assert objection(START + VOUCHER_S) is not None
+    region.tell(region[SOUTH].revoke(agreed.id))
+    story.border.carry(story.wanted)
+    assert second.carry(wanted) == []
+    assert codes(second.upper.decide(second.intent(crossed, run="later"))) == MISSING
+
+
+def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
+    story.border.agree(SOUTH, to=World((WEST,)))
+    (voucher,) = story.border.carry(story.wanted)
+    assert decode_body(voucher).statement.onward == ()
+    assert story.version.id not in voucher.encoded()
+    assert b"released" not in voucher.encoded()
+
+
+def test_many_small_vouchers_become_one(story):
+    wanted = [replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SMALL_MAX + 2)]
+    assert [len(story.border.carry(each)) for each in wanted] == [1] * len(wanted)
+    (joined,) = story.border.carry(*wanted, now=START + 1)
+    assert len(decode_body(joined).statement.entries) == len(wanted)
+    assert story.border.carry(*wanted, now=START + 2) == []
+    assert next(standing_vouchers(story.border.upper[BOARD].holdings, NORTH, START)).record.id == joined.id
+
+
+def test_earlier_editions_know_no_recognition(story):
+    for body in (story.border.upper.policy, decode_body(collected(story))):
+        assert [excess(body, edition) is not None for edition in Edition] == [True, True, True, False]

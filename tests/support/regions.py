@@ -1,0 +1,112 @@
+"""Coalitions that recognise each other, in the world of `world`: the product's machines, and no network."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from comity.attestation.judgement.lineage import Input
+from comity.attestation.judgement.recognition import translated
+from comity.attestation.machines.carrying import Carrier, Collection
+from comity.attestation.machines.gathering import certificate_records
+from comity.attestation.machines.vouching import stated, word_on
+from comity.protocol.editions import Edition
+from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.execution import Actuation, Crossing, Item, ItemClass, Vouched
+from comity.protocol.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.governance import AssetRule, Recognition
+from comity.protocol.vouchers import ToVouch, origin_of
+from world import RULES, START, Organization, World, policy_body
+
+VOUCHED_RULE = """
+@id("admitted") @mode("defer") @reason("not_admitted") @needs("voucher")
+forbid(principal, action == Action::"materialize", resource in DataClass::"shared") unless { context.input_vouched };
+"""
+CLASSES = {
+    "released": "shared",
+    "shared": "shared",
+    "plain": "plain",
+    "health": "health",
+    "quasi_identifier": "identifying",
+}
+
+
+def recognition_of(region: World, name: str = "region", **changes: Any) -> Recognition:
+    genesis = region.genesis.id
+    said = {"epoch_number": 0, "epoch": genesis, "made": START, "tier": 1, "classes": CLASSES, **changes}
+    return Recognition(coalition=genesis, name=name, **said)
+
+
+def above(members: Sequence[str], *recognised: Recognition, rules: str = VOUCHED_RULE, **more: Any) -> World:
+    """A coalition in which `*/shared/**` is made only from what these coalitions vouch for."""
+    assets = (AssetRule("*/shared/**", "shared"), *policy_body().assets)
+    policy = policy_body(RULES + rules, assets=assets, recognises=recognised, critical=("recognises",))
+    return World(members, policy, edition=Edition.FOURTH, **more)
+
+
+def answer_of(member: Organization, request: AskVoucherFrame, now: int) -> Answer:
+    """What a member's node answers a carrier."""
+    member.holdings.admit(map(decode_record, request.records))
+    said = word_on(member.holdings, member.node, request.statement, request.crossings, now)
+    return (
+        said
+        if isinstance(said, DeclineFrame)
+        else RecordsFrame((said.encoded(), member.certificate.encoded()))
+    )
+
+
+@dataclass
+class Border:
+    """A member of two coalitions."""
+
+    lower: World
+    upper: World
+    name: str
+
+    @property
+    def carrier(self) -> Carrier:
+        above = self.upper[self.name]
+        return Carrier(self.lower[self.name].holdings, above.holdings, above.node)
+
+    def crossing(self, *versions: SignedRecord, asset: str = "shared/regional") -> tuple[Crossing, ToVouch]:
+        """Versions that are alike, as they cross into an asset of the carrier."""
+        holdings, above = self.lower[self.name].holdings, self.upper[self.name].holdings
+        for each in versions:
+            holdings.admit(certificate_records(self.lower[each.header.member].holdings, each.id))
+        made = holdings.get(versions[0].id, Actuation)
+        state = stated(holdings, holdings.governance(), Input(made, made.header.governance))
+        ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
+        here = translated(state, above.governance().recognitions(START)[lower], above.epoch.members)
+        crossing = Crossing(origin_of(self.upper.genesis.id, ids), here, vouched=Vouched(lower, state))
+        return crossing, ToVouch(ids, state, f"{self.name}/{asset}", "care")
+
+    def intent(self, *crossings: Crossing, asset: str = "shared/regional", **changes: Any) -> SignedRecord:
+        columns = changes.pop("columns", ())
+        group = ItemClass(f"{self.name}/{asset}", (Item(generation=1),), columns, crossings=crossings)
+        return self.upper[self.name].intent(groups=(group,), **changes)
+
+    def agree(self, *owners: str, to: World | None = None, asset: str = "*/shared/**") -> list[SignedRecord]:
+        """Owners let their data cross: into the upper coalition, or into another."""
+        target = (to or self.upper).genesis.id
+        said = [self.lower[each].transition(asset, "cross", to=target) for each in owners]
+        self.lower.tell(*said)
+        return said
+
+    def fill(self, collection: Collection, now: int = START, down: Iterable[str] = ()) -> Collection:
+        for member in sorted(self.lower.members.keys() - set(down)):
+            request = collection.request
+            while request is not None and not collection.is_complete:
+                request = collection.take(member, answer_of(self.lower[member], request, now))
+        return collection
+
+    def carry(self, *crossings: ToVouch, now: int = START, down: Iterable[str] = ()) -> list[SignedRecord]:
+        """One round of the carrier. Every member above gets what it publishes. Returns the new vouchers."""
+        carrier, vouchers = self.carrier, []
+        looked = carrier.look(crossings, now)
+        self.upper.tell(*carrier.newer_epochs(now), *carrier.to_take_back(looked, now))
+        for collection in carrier.plan(looked, now):
+            if self.fill(collection, now, down).is_complete:
+                self.upper.tell(*(said := carrier.voucher(collection, now)))
+                vouchers.append(said[-1])
+        return vouchers
