@@ -4,7 +4,8 @@ The machines are not thread-safe, policy needs a deep stack, and neither may blo
 judges or writes runs in this thread, one after the other, and the event loop awaits the result.
 
 Each coalition has a lane of calls, and local programs have one. The lanes take turns, so a call at the head of its lane
-waits for at most one call of each other lane.
+waits for at most one call of each other lane. A vote on a large ask takes many short calls, and would wait for a long
+call before each of them. So after a long call its lane rests for as long again, if other lanes have calls.
 """
 
 from __future__ import annotations
@@ -28,6 +29,10 @@ WAITING_MAX: Final = 4_096
 """Calls that one lane holds. Further callers wait until one of them ends.
 
 A peer has one call at a time, so a full queue comes from local programs."""
+LONG_S: Final = 0.05
+"""A call that takes longer makes its lane rest. A usual step or vote takes a few milliseconds."""
+FOLLOW_S: Final = 0.005
+"""How long a resting lane waits for the next call of another lane: a task needs a round of the event loop for it."""
 LANE: Final = ContextVar[object]("lane", default=None)
 """The lane of the running task's calls, and of the tasks that it starts. None is that of local programs."""
 
@@ -103,14 +108,30 @@ class Worker:
 
     def _calls(self) -> Iterator[_Call]:
         """The calls, by turns of their lanes, until the worker is closed and none is left."""
+        rests_until: dict[object, float] = {}
+        lane: object = None
+
+        def rests(each: object) -> bool:
+            return time.perf_counter() < rests_until.get(each, 0.0)
+
+        def rested() -> list[object]:
+            return [each for each in self._lanes if not rests(each)]
+
         while True:
             with self._stirred:
                 self._stirred.wait_for(lambda: self._lanes or self._is_closed)
                 if not self._lanes:
                     return
-                lane, calls = next(iter(self._lanes.items()))
+                # The task of the last call may be about to make its next one.
+                lane = next(
+                    iter(self._stirred.wait_for(rested, 0 if rests(lane) else FOLLOW_S) or self._lanes)
+                )
+                calls = self._lanes[lane]
                 call = calls.popleft()
+            began = time.perf_counter()
             yield call
+            if (took := time.perf_counter() - began) > LONG_S:
+                rests_until[lane] = began + 2 * took
             with self._stirred:
                 # Lanes that have filled during the call come first.
                 del self._lanes[lane]

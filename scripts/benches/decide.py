@@ -5,6 +5,7 @@ same connections, by turns in one run. The other figures are decisions per secon
 CPU seconds of the requester's process per decision, both without those of the echo.
 
 With `--relay`, two coalitions of four decide by turns. In one, only a voter can be reached, and relays for the others.
+With `--beside`, a coalition decides while another coalition of one of its voters is busy.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benches.coalition import names
+from benches.decide_beside import LOADS, ROUNDS, measure_beside
 from benches.figures import figure, lines, machine, percentile
 
 SIZES = (4, 7, 10)
@@ -186,6 +188,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=200, help="decisions per latency figure")
     parser.add_argument("--many", type=int, default=200, help="decisions per rate figure")
     parser.add_argument("--relay", action="store_true", help="only compare a relay with direct connections")
+    parser.add_argument("--beside", action="store_true", help="only decide beside a busy coalition")
     options = parser.parse_args()
 
     def progress(text: str) -> None:
@@ -194,7 +197,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         directory = Path(folder)
         load = os.getloadavg()[0]
-        if options.relay:
+        if options.beside:
+            spreads = measure_beside(progress)
+            p50 = {name: statistics.median(times) for name, times in spreads.items()}
+            figures = [figure(f"{it}_p50", p50[f"{it}_shared"], "s", p50[f"{it}_apart"]) for it in LOADS]
+        elif options.relay:
             spreads = measure_relay(options.rounds, directory)
             relayed, direct = (statistics.median(spreads[kind]) for kind in ("relay", "direct"))
             figures = [figure("relay_p50_n4", relayed, "s", direct)]
@@ -207,7 +214,7 @@ def main() -> None:
             spreads = {
                 f"{what}_n{n}": said[what] for n, said in measured.items() for what in ("decide", "echo")
             }
-    described = machine(load, options.rounds, spreads)
+    described = machine(load, ROUNDS if options.beside else options.rounds, spreads)
     if not options.json:
         print(lines(figures))
     print(json.dumps({"bench": "decide", "machine": described, "figures": figures}))

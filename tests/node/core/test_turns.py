@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
@@ -93,6 +95,7 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
     monkeypatch: Any,
 ) -> None:
     monkeypatch.setattr(worker_module, "WAITING_MAX", 8)
+    monkeypatch.setattr(worker_module, "LONG_S", math.inf)
     worker, go, done = Worker("test"), threading.Event(), []
 
     def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
@@ -116,3 +119,29 @@ async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_
     finally:
         worker.close()
     assert (len(done), done.index(b"vote")) == (25, 2)
+
+
+async def test_a_long_call_leaves_as_much_time_to_the_short_calls_of_another_lane(monkeypatch: Any) -> None:
+    """A voter admits the records of a large ask in many calls, one after the other."""
+    go, done = threading.Event(), []
+    long, short = 1.0, 1 / 32
+    monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(done)))
+    monkeypatch.setattr(worker_module, "FOLLOW_S", 5.0)
+    worker = Worker("test")
+
+    async def calls(lane: str, seconds: float, count: int) -> None:
+        worker_module.LANE.set(lane)
+        for _ in range(count):
+            await worker.run(lambda: go.wait() and done.append(seconds))
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(calls, "busy", long, 1)
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(calls, "quiet", short, 40)
+            await trio.testing.wait_all_tasks_blocked()
+            go.set()
+    finally:
+        worker.close()
+    assert done == [long, *[short] * 32, long, *[short] * 8]

@@ -1,0 +1,124 @@
+"""`scripts/bench decide --beside`: the decisions of a quiet coalition, while another coalition of one voter is busy.
+
+Four whole nodes form three coalitions of two, so each decision needs both votes. `shared` is in the quiet coalition and
+in a busy one. `apart` has the same load in a coalition without a node of the quiet one. That control shows how much of
+a delay comes from the machine's lack of cores.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Generator
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Final
+
+from comity.node.client import OutputForm
+from command_line import comity
+from houses import short_folder
+from organizations import Organization
+from ports import free_ports
+from studies import Member, Studies, policy
+
+COALITIONS: Final = {
+    "quiet": ("asker", "shared"),
+    "shared": ("partner", "shared"),
+    "apart": ("partner", "apart"),
+}
+LOADS: Final = {
+    "votes": (False, 1),
+    "own": (True, 1),
+    "votes_large": (False, 1_000),
+    "own_large": (True, 1_000),
+}
+"""Whether the voter's own programs send the steps instead of its partner's, and the partitions of each step."""
+AT_ONCE: Final = 4
+"""Programs that send steps without a pause: more than a node's one thread can serve."""
+ROUNDS: Final = 3
+TURN_S: Final = 3.0
+PAUSE_S: Final = 0.03
+"""Between two quiet decisions, so that they do not fall into step with the load."""
+
+
+class Processes(Studies):
+    """Organizations whose nodes are processes. They end with the stack."""
+
+    def __init__(self, place: Path, stack: ExitStack) -> None:
+        self.place, self._stack = place, stack
+
+    def member(self, name: str) -> Member:
+        member, (port,) = Member(f"{name}.example", self.place / name), free_ports(1)
+        comity("node", "init", "--member", member.name, "--listen", f"127.0.0.1:{port}", member.home)
+        return member
+
+    def start(self, member: Member) -> None:
+        node = Organization(member.name, member.home)
+        self._stack.callback(node.kill)
+        member.stop = node.kill
+        node.start()
+        node.ready()
+
+
+@contextmanager
+def founded() -> Generator[dict[str, Member]]:
+    with short_folder() as place, ExitStack() as stack:
+        here = Processes(place, stack)
+        members = {name: here.member(name) for name in ("asker", "shared", "partner", "apart")}
+        for name, both in COALITIONS.items():
+            here.found(name, [members[each] for each in both], policy({f"*/{name}/**": "plain"}))
+        yield members
+
+
+def decide(home: Path, coalition: str, partitions: int = 1) -> float:
+    """Send one step to a node. Returns the time until it is permitted."""
+    member, asset = Member("", home), f"{coalition}/a{uuid.uuid4().hex}"
+    outputs = [OutputForm(asset, f"p{number}") for number in range(partitions)]
+    form = member.form(outputs, run=uuid.uuid4().hex, wait_s=60.0)
+    began = time.perf_counter()
+    answer = member.bridge.submit_step(form)
+    if answer.outcome != "execute":
+        raise SystemExit(f"a step of {coalition} is not permitted: {answer.outcome} {answer.causes}")
+    return time.perf_counter() - began
+
+
+def until(end: float, pause_s: float, home: Path, coalition: str, partitions: int = 1) -> list[float]:
+    """The times of steps that are sent one after the other, until a time of the monotonic clock."""
+    taken: list[float] = []
+    while time.monotonic() < end:
+        time.sleep(pause_s)
+        taken.append(decide(home, coalition, partitions))
+    return taken
+
+
+def turn(pool: Executor, members: dict[str, Member], load: str, busy: str) -> tuple[list[float], list[float]]:
+    """The times of quiet decisions under one load, and those of the load's steps."""
+    is_own, partitions = LOADS[load]
+    end, sender = time.monotonic() + TURN_S, members[busy if is_own else "partner"]
+    loads = [pool.submit(until, end, 0, sender.home, busy, partitions) for _ in range(AT_ONCE)]
+    quiet: list[float] = []
+    while not any(each.done() for each in loads):
+        time.sleep(PAUSE_S)
+        quiet.append(decide(members["asker"].home, "quiet"))
+    return quiet, [seconds for each in loads for seconds in each.result()]
+
+
+def measure_beside(progress: Callable[[str], None]) -> dict[str, list[float]]:
+    """The times of quiet decisions by load and busy node, and under `..._steps` those of the load."""
+    taken = defaultdict[str, list[float]](list)
+    progress("starting 4 nodes")
+    with founded() as members, ProcessPoolExecutor(AT_ONCE, get_context("spawn")) as pool:
+        for busy in ("shared", "apart"):
+            turn(pool, members, "votes", busy)
+        for number in range(ROUNDS):
+            progress(f"round {number + 1} of {ROUNDS}")
+            taken["idle"] += until(time.monotonic() + TURN_S, PAUSE_S, members["asker"].home, "quiet")
+            for load, busy in itertools.product(LOADS, ("shared", "apart")):
+                quiet, steps = turn(pool, members, load, busy)
+                taken[f"{load}_{busy}"] += quiet
+                taken[f"{load}_{busy}_steps"] += steps
+    return taken
