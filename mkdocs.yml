@@ -113,6 +113,7 @@ nav:
           - spec/weighting.md
           - spec/lineage.md
           - spec/crossing.md
+          - spec/recognition.md
           - spec/causes.md
           - spec/bundle.md
           - spec/logs.md

@@ -36,7 +36,7 @@ from comity.node.core.peers import Attendance
 from comity.node.core.reach import Reach
 from comity.node.core.service import Service
 from comity.node.core.witnessing import Witnessing
-from comity.node.core.worker import Worker
+from comity.node.core.worker import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
 from comity.node.maintenance.twins import repair_twins
@@ -379,6 +379,7 @@ class _Node:
         self, house: HomeContents, service: Service, *, task_status: trio.TaskStatus[None]
     ) -> None:
         """Run the tasks of one coalition, until one of them fails."""
+        LANE.set(service)
         try:
             async with trio.open_nursery() as nursery:
                 await self._start_tasks(nursery, house, service)

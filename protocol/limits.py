@@ -13,7 +13,7 @@ INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
 """Integers fit 64 bits signed: what SQLite, PostgreSQL and Cedar hold without loss."""
 DEPTH_MAX: Final = 16
-"""Nesting of a value. The deepest record uses 9; a parser's stack must never depend on a stranger."""
+"""Nesting of a value. The deepest record uses 10; a parser's stack must never depend on a stranger."""
 VALUES_MAX: Final = 262_144
 """Values within one value, counted before any is built: one encoded byte can take hundreds of bytes in memory. No body
 of 1 MiB that belongs to a Comity record holds as many."""

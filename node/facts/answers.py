@@ -111,13 +111,8 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         return StepAnswer(outcome="refuse", causes=[cause, *causes], **common)
     if pursuit.standing == "withdrawn":
         return StepAnswer(outcome="refuse", causes=[WITHDRAWN], **common)
-    own = core.identity.member
-    if own not in core.holdings.epoch.members:
-        # Votes and reasons of before have no meaning any more.
-        common["votes"] = {}
-        causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
-        needs = [need_form(Need("membership", parameters={"member": own}))]
-        return StepAnswer(outcome="defer", causes=causes, needs=needs, **common)
+    if core.identity.member not in core.holdings.epoch.members:
+        return _to_former_member(core, common)
     outcome: Any = "held" if pursuit.standing == "held" else "defer"
     wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
     if any(need.code == VOUCHER for need in needs):
@@ -134,6 +129,15 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         attest=is_aging(core, pursuit),
         **common,
     )
+
+
+def _to_former_member(core: Core, common: dict[str, Any]) -> StepAnswer:
+    """Votes and reasons of before have no meaning any more."""
+    own = core.identity.member
+    causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
+    needs = [need_form(Need("membership", parameters={"member": own}))]
+    said: dict[str, Any] = {**common, "votes": {}}
+    return StepAnswer(outcome="defer", causes=causes, needs=needs, **said)
 
 
 def _relies_on_statements(core: Core, permit: Permit) -> bool:

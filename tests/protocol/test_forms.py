@@ -111,7 +111,7 @@ def test_none_is_never_written() -> None:
 def test_every_form_fits_the_depth() -> None:
     for form in FORMS:
         deepest = max(depth for _, _, depth in parts(mi.type_info(form), form.__name__, 0))
-        assert deepest <= 9 < DEPTH_MAX, form
+        assert deepest <= 10 < DEPTH_MAX, form
 
 
 def test_forms_are_frozen_and_leave_out_what_is_empty() -> None:

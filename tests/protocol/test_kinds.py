@@ -15,10 +15,10 @@ SPECIFICATION = Path(__file__).parents[2] / "docs" / "spec" / "kinds.md"
 EVERY_KIND = (
     # governance
     "epoch proposal prepare commit node_certificate address taxonomy policy owner_policy credential revocation "
-    "suspension acknowledgement comment reference_values endorsement "
+    "suspension acknowledgement comment reference_values endorsement recognised_epoch "
     # execution
     "intent observation launch_ticket attestation appraisal challenge ask vote permit refusal start actuation "
-    "verification transition share_release "
+    "verification transition share_release voucher "
     # accountability
     "checkpoint cosignature misbehaviour erased"
 )
@@ -75,6 +75,7 @@ def test_what_is_adverse() -> None:
         "revocation",
         "suspension",
         "misbehaviour",
+        "recognised_epoch",
     }
     assert {(name, outcome) for name, outcome in adverse if outcome is not None} == {
         ("observation", "failed"),

@@ -51,7 +51,7 @@ from specimens import NORTH, key, specimens
 from strategies import forms
 
 SPEC = Path(__file__).parents[2] / "docs" / "spec"
-PAGES = ("record", "outcome", "governance", "execution", "accountability", "sealing")
+PAGES = ("record", "outcome", "governance", "execution", "accountability", "sealing", "recognition")
 NAMED = {
     MemberId: "member",
     Recipient: "recipient",

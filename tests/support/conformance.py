@@ -27,7 +27,9 @@ from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
 from comity.protocol.outcome import Obligation
 from comity.protocol.reviews import AUTHORED, REVIEWED
+from comity.protocol.vouchers import RecognisedEpoch
 from next_epochs import successor
+from regions import VOUCHED_RULE, Border, recognition_of
 from stories import COLUMNS, crossing, permit_of, released, share
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
@@ -87,6 +89,9 @@ NAMED = (
 )
 
 
+_REGION = ("east.example", "west.example", "far.example")
+
+
 class _Telling:
     """The world, what the parts of the story hand on, and the votes that were cast."""
 
@@ -98,8 +103,13 @@ class _Telling:
             policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
             policy = msgspec.structs.replace(policy, rules=policy.rules + _OF_THE_THIRD)
         if edition >= Edition.FOURTH:
+            self.region = World((NORTH, *_REGION), edition=edition)
             policy = msgspec.structs.replace(
-                policy, assets=(*NAMED, *policy.assets), rules=policy.rules + OF_CODE
+                policy,
+                assets=(*NAMED, AssetRule("*/shared/**", "shared"), *policy.assets),
+                rules=policy.rules + OF_CODE + VOUCHED_RULE,
+                recognises=(recognition_of(self.region, "The Region"),),
+                critical=("recognises",),
             )
         self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
         if edition >= Edition.THIRD:
@@ -135,7 +145,7 @@ def build(edition: Edition) -> Bundle:
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
         *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
-        *((_reviews,) if edition >= Edition.FOURTH else ()),
+        *((_reviews, _vouched) if edition >= Edition.FOURTH else ()),
         _epochs,
     )
     for part in parts:
@@ -651,6 +661,30 @@ def _reviews(telling: _Telling) -> None:
     measured = north.intent(groups=(groups[3], groups[6]), run="reviews-measured")
     context = msgspec.structs.replace(CONTEXT, sources=(groups[3].source,))
     telling.ask(measured, north.evidence(measured, context))
+
+
+def _vouched(telling: _Telling) -> None:
+    """Data of a recognised region: without a voucher, with one, altered, read again, and after a newer epoch."""
+    world, region, replace = telling.world, telling.region, msgspec.structs.replace
+    border = Border(region, world, NORTH)
+    border.agree(_REGION[0])
+    crossed, wanted = border.crossing(released(region, _REGION[0]))
+    telling.ask(border.intent(crossed, run="unvouched"))
+    (voucher,) = border.carry(wanted)
+    lowered = replace(crossed, state=replace(crossed.state, restrictions=()))
+    foreign = replace(crossed.vouched, state=replace(crossed.vouched.state, data_classes=("foreign",)))
+    for run, each in (("altered", lowered), ("untranslated", replace(crossed, vouched=foreign))):
+        telling.ask(border.intent(each, run=run))
+    made = world[NORTH].actuate(telling.ask(border.intent(crossed, run="vouched")).permit.record)
+    share(world, NORTH, INSTITUTE)
+    institute = world[INSTITUTE]
+    telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="pooled"))
+    telling.ask(institute.intent("shared/of-nothing", run="of-nothing"))
+    newer = RecognisedEpoch(NO_SALT, successor(region, START - 10).encoded())
+    brought = world[BOARD].node.write("recognised_epoch", newer, START, subject=(region.genesis.id,))
+    for name in world.members.keys() - {INSTITUTE}:
+        world[name].holdings.admit([brought])
+    telling.ask(institute.intent("shared/pooled", inputs=[made.id], run="struck"), voucher)
 
 
 def _epochs(telling: _Telling) -> None:

@@ -73,6 +73,7 @@ from comity.protocol.governance import (
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause, Extent, Mode, Obligation, Outcome
+from comity.protocol.vouchers import Destination, RecognisedEpoch, Voucher, VoucherStatement, Word
 
 T0 = 1_800_000_000
 YEAR = 365 * 24 * 3600
@@ -529,6 +530,25 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
             versions=(made["actuation"].id,),
         ),
         T0 + 21,
+    )
+    below = RecognisedEpoch(SALT, b"an epoch of another coalition", (b"a commit",))
+    made["recognised_epoch"] = node.write("recognised_epoch", below, T0 + 21, subject=(digest("before"),))
+    onward = (Destination(digest("nation"), "*/pooled", "study"),)
+    statement = VoucherStatement(
+        digest("region"),
+        digest("its epoch"),
+        made["epoch"].id,
+        NORTH,
+        (digest("entry"),),
+        T0 + 86_400,
+        onward,
+    )
+    words = (Word(b"an observation", b"its certificate"),)
+    made["voucher"] = node.write(
+        "voucher",
+        Voucher(SALT, statement, words, (made["recognised_epoch"].id,)),
+        T0 + 21,
+        subject=(digest("region"),),
     )
     text = b"north.example/n1/governance\n7\n" + base64.b64encode(digest("root")) + b"\n"
     signed = key(node.name).sign(text)

@@ -36,7 +36,9 @@ def findings() -> Iterator[tuple[str, str, set[str]]]:
                 continue
             code = node.args[0]
             if isinstance(code, ast.Constant) and isinstance(code.value, str):
-                yield code.value, node.func.id, {k.arg for k in node.keywords if k.arg}
+                spread = "".join(ast.unparse(k.value) for k in node.keywords if not k.arg)
+                of_version = {"asset", "generation"} if "version_named" in spread else set()
+                yield code.value, node.func.id, {k.arg for k in node.keywords if k.arg} | of_version
 
 
 def fields(sentence: str) -> set[str]:
@@ -58,7 +60,13 @@ def test_causes_defer_where_the_judgement_defers() -> None:
     assert deferring
     said = {page.code for listed in pages().values() for page in listed if page.effect == "defers"}
     # The requester gives these causes, for votes that are missing or do not count.
-    assert said - deferring == {"no_quorum", "owner_departed", "owner_silent", "voted_twice"}
+    assert said - deferring == {
+        "no_quorum",
+        "owner_departed",
+        "owner_silent",
+        "voted_twice",
+        "voucher_votes_missing",
+    }
     assert deferring <= said
 
 
