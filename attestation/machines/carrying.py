@@ -63,6 +63,7 @@ class Collection:
     words: dict[str, Word] = field(default_factory=dict[str, Word])
     declined: dict[str, str] = field(default_factory=dict[str, str])
     _resent: Counter[str] = field(default_factory=Counter[str])
+    _sent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
     @property
     def is_complete(self) -> bool:
@@ -80,12 +81,19 @@ class Collection:
         self._resent[member] += 1
         if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
             return None
-        held = (self.holdings.get(i) for i in answer.missing)
-        lacked = (
-            r for each in held if each for r in certificate_records(self.holdings, each.id) or [each.record]
-        )
-        records = {each.id: each.encoded() for each in within(ASK_BYTES_MAX, lacked)}
-        return msgspec.structs.replace(self.request, records=tuple(records.values())) if records else None
+        sent = self._sent.setdefault(member, set())
+        records = within(ASK_BYTES_MAX, self._lacked(answer.missing, set(sent)))
+        sent.update(each.id for each in records)
+        again = msgspec.structs.replace(self.request, records=tuple(each.encoded() for each in records))
+        return again if records else None
+
+    def _lacked(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
+        """The missing records with those that check them, each once. Many versions can share one permit."""
+        for held in filter(None, (self.holdings.get(i) for i in missing if i not in known)):
+            for record in certificate_records(self.holdings, held.id) or [held.record]:
+                if record.id not in known:
+                    known.add(record.id)
+                    yield record
 
     def lack(self) -> Cause:
         """Say whose words are missing, each with the code of its answer."""

@@ -18,7 +18,7 @@ from comity.attestation.judgement.following import inherited, packed
 from comity.attestation.judgement.lineage import Certificates, Input, read_input, was_member
 from comity.attestation.judgement.recognition import Accepted, Key, classes_behind, covers, key_of
 from comity.attestation.machines.aftermath import is_wrong
-from comity.attestation.machines.held_vouchers import vouchers_for
+from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.releasing import lets_cross
 from comity.protocol.envelope import SignedRecord
@@ -56,7 +56,8 @@ class Examiner:
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._agrees: dict[tuple[str, Destination], bool] = {}
-        self._below: dict[tuple[bytes, ...], list[tuple[str, Accepted | None]]] = {}
+        self._below: dict[frozenset[object], list[tuple[str, Accepted | None]]] = {}
+        self._standing: dict[str, dict[Key, Accepted]] = {}
 
     def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
         """Why this member does not vouch for a crossing, or None."""
@@ -98,13 +99,25 @@ class Examiner:
         return self._agrees[owner, to]
 
     def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, Accepted | None]]:
-        """For each crossing by which a stand-in came to own some versions: the stand-in, and the voucher in force."""
-        if versions not in self._below:
-            crossed = self._crossed_behind(versions)
-            found = vouchers_for(self._holdings, (key for _, key in crossed if key), self._t)
-            self.vouchers |= {each.record.id: each.record.record for each in found.values()}
-            self._below[versions] = [(owner, found.get(key) if key else None) for owner, key in crossed]
-        return self._below[versions]
+        """The stand-ins that own some versions, each with the vouchers of its crossings. None is a missing voucher."""
+        # The partitions of one step have the same ancestors, so thousands of them cost one search.
+        made = ((each, self._holdings.get(each, Actuation)) for each in versions)
+        steps = frozenset((it.body.intent, it.body.asset, _has_stand_in(it)) if it else i for i, it in made)
+        if steps not in self._below:
+            found = ((owner, key and self._voucher(key)) for owner, key in self._crossed_behind(versions))
+            self._below[steps] = list(
+                {(owner, it and it.record.id): (owner, it) for owner, it in found}.values()
+            )
+        self.vouchers |= {it.record.id: it.record.record for _, it in self._below[steps] if it}
+        return self._below[steps]
+
+    def _voucher(self, key: Key) -> Accepted | None:
+        """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
+        carrier = key[0]
+        if carrier not in self._standing:
+            standing = reversed(list(standing_vouchers(self._holdings, carrier, self._t)))
+            self._standing[carrier] = {covered: each for each in standing for covered in each.covered()}
+        return self._standing[carrier].get(key)
 
     def _crossed_behind(self, versions: tuple[bytes, ...]) -> set[tuple[str, Key | None]]:
         """The ancestors' crossings with a stand-in. If an ancestor is missing, nothing is known of any."""
