@@ -48,6 +48,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "engines",
         "flood",
         "grow",
+        "hierarchy",
         "home",
         "lineage",
         "log",

@@ -100,8 +100,8 @@ class Simulation:
 
     # The network
 
-    def send(self, source: str, target: str, deliver: Callable[[], None]) -> None:
-        """Carry a message, or lose it, or carry it twice, sooner or later."""
+    def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
+        """Carry a message, or lose it, or carry it twice, sooner or later. A benchmark counts `message`."""
         copies = 1 + (self._random.random() < self.faults.duplicate)
         for _ in range(copies):
             if self._random.random() < self.faults.loss:
@@ -117,6 +117,12 @@ class Simulation:
             self.at(self.now + delay, arrive)
 
     # The machines
+
+    def handle(self, name: str, event: Event | AskArrived) -> tuple[object, ...]:
+        """Give an event to a member's voter or requester. Returns the effects."""
+        if isinstance(event, AskArrived):
+            return self.world[name].voter.handle(int(self.now), event)
+        return self.world[name].requester.handle(self.now, event)
 
     def file(self, intent: SignedRecord, *offered: SignedRecord, at: float = 0.0) -> None:
         name = intent.header.member
@@ -138,8 +144,7 @@ class Simulation:
     def request(self, name: str, event: Event) -> None:
         if not self.is_up(name):
             return
-        organization = self.world[name]
-        for effect in organization.requester.handle(self.now, event):
+        for effect in self.handle(name, event):
             match effect:
                 case SendAsk(ask, attached, members):
                     for member in members:
@@ -153,9 +158,11 @@ class Simulation:
                     pass
 
     def _ask(self, source: str, target: str, ask: SignedRecord, attached: tuple[SignedRecord, ...]) -> None:
+        asked = AskArrived(ask, attached)
+
         def deliver() -> None:
             organization = self.world[target]
-            for effect in organization.voter.handle(int(self.now), AskArrived(ask, attached)):
+            for effect in self.handle(target, asked):
                 match effect:
                     case SendVote(ask_id, vote):
                         liar = self.liars.get(target)
@@ -164,19 +171,20 @@ class Simulation:
                     case Decline():
                         declined = Declined(target, effect.ask, effect.code, effect.missing)
                         self.note("declined", target, effect.code)
-                        self.send(target, source, partial(self.request, source, declined))
+                        self.send(target, source, partial(self.request, source, declined), declined)
                     case _:
                         pass
 
         if source == target:
             self.at(self.now, deliver)
         else:
-            self.send(source, target, deliver)
+            self.send(source, target, deliver, asked)
 
     def _vote(self, source: str, target: str, ask: bytes, vote: SignedRecord) -> None:
         self.votes.append(vote)
         self.note("vote", source, vote.id.hex())
-        self.send(source, target, lambda: self.request(target, VoteArrived(ask, vote)))
+        arrived = VoteArrived(ask, vote)
+        self.send(source, target, partial(self.request, target, arrived), arrived)
 
     # What must hold
 

@@ -1,0 +1,320 @@
+"""Measure decisions and vouchers in a hierarchy of coalitions, with the real machines in a seeded simulation.
+
+Each organization makes a version in a leaf of ten, and the leaf pools them. Its first member carries the result into
+the coalition above, which accepts only vouched data and pools again. Each coalition has as many faulty members as it
+tolerates, and a network that loses, repeats and delays messages.
+
+The figures are means, with all retries. `stored` and `cpu` are those of the member with the most, and the others are
+sums over all members. They leave out the database, TLS and gossip. Whenever another member works, the caches of keys,
+vouchers and rules' answers are emptied. Only compiled rules and the keys of column names stay shared.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import math
+import os
+import statistics
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from benches.figures import figure, machine
+from benches.hierarchy_network import TRIES_MAX, Cost, Network, forget
+from benches.lineage import took
+from comity.attestation.bundles.exporting import export_bundle, records_behind
+from comity.attestation.bundles.offline import verify_bundle
+from comity.attestation.machines.gathering import certificate_records
+from comity.protocol.editions import Edition
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import VerificationError
+from comity.protocol.execution import Actuation, Intent
+from comity.protocol.governance import AssetRule
+from comity.protocol.limits import MEMBERS_MAX
+from comity.protocol.vouchers import ToVouch, origin_of, stands_for
+from regions import Border, above, recognition_of
+from stories import roots_of
+from world import ENGINE, START, YEAR, World, policy_body
+
+LEAF: Final = 10
+COLUMNS: Final = ("age", "time", "inst")
+CLASSES: Final = {name: name for name in ("released", "shared", "plain", "quasi_identifier")}
+VERIFICATIONS: Final = 5
+UNITS: Final = {"messages": "", "sent": "kB", "stored": "kB", "cpu": "ms", "cpu_all": "ms"}
+
+
+@dataclass
+class Coalition:
+    """A coalition, the coalitions that it recognises, and its pooled result. Level 0 is a leaf."""
+
+    network: Network
+    level: int
+    below: list[Coalition]
+    pooled: SignedRecord = field(init=False)
+
+    @property
+    def world(self) -> World:
+        return self.network.world
+
+    @property
+    def first(self) -> str:
+        """The member that pools, and carries the result upwards."""
+        return self.network.names[0]
+
+
+class Hierarchy:
+    """Coalitions on some levels. `shape` has the number of members at each level, beginning with a leaf."""
+
+    def __init__(self, shape: Sequence[int], seed: int = 0) -> None:
+        self.names = [f"org-{number:04}.example" for number in range(math.prod(shape))]
+        self.costs: dict[str, list[Cost]] = defaultdict(list)
+        self.all: list[Coalition] = []
+        """Each coalition comes after those below it."""
+        self._shape, self._seed = shape, seed
+        self.top = self._found(self.names, len(shape) - 1)
+        self._agree(self.top, [])
+
+    def _found(self, names: Sequence[str], level: int) -> Coalition:
+        part = len(names) // self._shape[level]
+        below = [self._found(names[i : i + part], level - 1) for i in range(0, len(names), part) if level]
+        if below:
+            recognised = (recognition_of(each.world, each.first[:8], classes=CLASSES) for each in below)
+            world = above([each.first for each in below], *recognised)
+        else:
+            policy = policy_body(assets=(AssetRule("*/shared/**", "shared"), *policy_body().assets))
+            world = World(names, policy, edition=Edition.FOURTH)
+        self.all.append(Coalition(Network(world, self._seed + len(self.all)), level, below))
+        return self.all[-1]
+
+    def _agree(self, coalition: Coalition, higher: list[Coalition]) -> None:
+        """Each owner gives a standing consent, and agrees to the crossing into each level above."""
+        for member in coalition.world.members.values():
+            agreed = (member.transition("*/shared/**", "cross", to=each.world.genesis.id) for each in higher)
+            coalition.world.tell(member.owner_policy(any_=("standing", START + YEAR)), *agreed)
+            member.holdings.governance()
+        for each in coalition.below:
+            self._agree(each, [*higher, coalition])
+
+    def _begin(self, work: str, actor: str, *coalitions: Coalition) -> None:
+        """Begin to count a piece of work in some coalitions. The first one names the level."""
+        level, cost = coalitions[0].level, Cost()
+        name = "leaf" if not level else "top" if level == self.top.level else "middle"
+        self.costs[f"{name} {work}"].append(cost)
+        for each in coalitions:
+            each.network.begin(actor, cost)
+
+    def pool(self, told: Callable[[int, int], object] = lambda *_: None) -> None:
+        """Make all versions, and pool them level by level."""
+        for done, coalition in enumerate(self.all, 1):
+            if coalition.below:
+                coalition.network.run(max(each.network.now for each in coalition.below))
+                inputs = [self._cross(each, coalition) for each in coalition.below]
+            else:
+                inputs = [self._version(coalition, name) for name in coalition.network.names]
+            self._begin("pool", coalition.first, coalition)
+            for each in inputs:
+                writer = each.header.member
+                records = certificate_records(coalition.world[writer].holdings, each.id)
+                coalition.network.hand(writer, {coalition.first} - {writer}, records)
+            asset = f"shared/result-{coalition.level}" if coalition.below else "plain/result"
+            intent = coalition.world[coalition.first].intent(
+                asset, inputs=[i.id for i in inputs], columns=COLUMNS
+            )
+            coalition.pooled = _made(coalition, intent)
+            coalition.network.check_safety()
+            told(done, len(self.all))
+
+    def _version(self, leaf: Coalition, name: str) -> SignedRecord:
+        self._begin("version", name, leaf)
+        return _made(leaf, leaf.world[name].intent("released", columns=COLUMNS))
+
+    def _cross(self, lower: Coalition, upper: Coalition) -> SignedRecord:
+        """Collect a voucher for a pooled result. Both coalitions then decide on the step that carries it."""
+        border, asset = Border(lower.world, upper.world, lower.first), f"shared/into-{upper.level}"
+        crossing, wanted = border.crossing(lower.pooled, asset=asset)
+        self._begin("voucher", lower.first, lower, upper)
+        _carry(lower, upper, wanted)
+        self._begin("crossing", lower.first, lower, upper)
+        _made(lower, lower.world[lower.first].intent(asset, inputs=[lower.pooled.id], columns=COLUMNS))
+        return _made(upper, border.intent(crossing, asset=asset, columns=COLUMNS))
+
+    def first_leaf(self) -> list[tuple[int, int, int]]:
+        """Messages, sent bytes and stored bytes of the first leaf's decisions. Its faults are alike at any size."""
+        costs = (*self.costs["leaf version"][: self._shape[0]], self.costs["leaf pool"][0])
+        return [(each.messages, each.sent, each.stored.total()) for each in costs]
+
+    def check(self) -> None:
+        """Stop unless all organizations own the result, and the top checks vouchers."""
+        if lacking := set(self.names).symmetric_difference(_owners(self.top)):
+            raise SystemExit(
+                f"the owners of the result are wrong in {len(lacking)} names, such as {min(lacking)}"
+            )
+        for lower in self.top.below[:1]:
+            self.top.network.begin(lower.first, Cost())
+            border, now = Border(lower.world, self.top.world, lower.first), int(self.top.network.now)
+            crossing, wanted = border.crossing(lower.pooled, asset="shared/forged")
+            (collection,) = border.carrier.plan(border.carrier.look([wanted], now), now)
+            border.fill(collection, now).words.popitem()
+            self.top.world.tell(*border.carrier.voucher(collection, now))
+            intent = border.intent(crossing, asset="shared/forged")
+            if self.top.network.decide(intent, ("permitted", "deferred")).permit is not None:
+                raise SystemExit("the top has accepted a voucher with too few words")
+
+    def verified(self, rounds: int) -> tuple[int, list[float]]:
+        """The size of the result's bundle, and the CPU seconds to verify it from the top's roots alone."""
+        top, seconds = self.top, list[float]()
+        holdings = top.world[top.first].holdings
+        for made in holdings.get_all(_body(top, top.pooled.id, Actuation).inputs, Actuation):
+            behind = records_behind([made.id], top.world[made.member].holdings)
+            holdings.admit(each.record for each in behind.values())
+        data = export_bundle([top.pooled.id], holdings).encoded()
+
+        def verify() -> None:
+            report = verify_bundle(data, roots_of(top.world), {ENGINE: Edition.FOURTH})
+            if (report.level, len(report.vouched), report.crossed_into) != ("re-judged", len(top.below), ()):
+                raise SystemExit("the bundle does not show a voucher of each coalition below the top")
+
+        for _ in range(rounds):
+            forget()
+            seconds.append(took(verify))
+        return len(data), seconds
+
+
+def _made(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
+    network, writer = coalition.network, coalition.world[intent.header.member]
+    permit: Any = network.decide(intent).permit
+    with network.work(writer.name):
+        made = writer.actuate(permit.record)
+    network.keep(writer.name, (each.record for each in writer.holdings.under(permit.id)))
+    return made
+
+
+def _carry(lower: Coalition, upper: Coalition, wanted: ToVouch) -> None:
+    """A round of a carrier, repeated until no voucher is due."""
+    network, carrier = lower.network, Border(lower.world, upper.world, lower.first).carrier
+    for _ in range(TRIES_MAX):
+        with network.work(lower.first):
+            looked = carrier.look([wanted], now := int(network.now))
+            taken_back = carrier.to_take_back(looked, now)
+            carrier.newer_epochs(now)
+            due = carrier.plan(looked, now)
+        if taken_back or any(each.objection for each in looked.values()):
+            raise SystemExit(f"{lower.first} cannot vouch: {[each.objection for each in looked.values()]}")
+        for collection in due:
+            network.collect(collection)
+            if collection.is_complete:
+                with network.work(lower.first):
+                    said = carrier.voucher(collection, int(network.now))
+                upper.network.hand(lower.first, upper.network.names, said)
+        if all(each.is_complete for each in due):
+            return
+    raise SystemExit(f"{lower.first} has not got a voucher")
+
+
+def _body(coalition: Coalition, record: bytes, form: Any) -> Any:
+    held: Any = coalition.world[coalition.first].holdings.get(record, form)
+    return held.body
+
+
+def _owners(coalition: Coalition) -> Iterator[str]:
+    """The owners of a pooled result. A stand-in counts for the owners of the result that has crossed under its name."""
+    holdings = coalition.world[coalition.first].holdings
+    inputs = holdings.get_all(_body(coalition, coalition.pooled.id, Actuation).inputs, Actuation)
+    groups = (group for each in inputs for group in _body(coalition, each.body.intent, Intent).classes)
+    origins = {each.origin for group in groups for each in group.crossings if each.vouched}
+    state: Any = coalition.pooled.header.governance
+    yield from (owner for owner in state.owners if not stands_for(owner))
+    for lower in coalition.below:
+        is_owner = any(stands_for(owner, lower.world.genesis.id) for owner in state.owners)
+        if is_owner and origin_of(coalition.world.genesis.id, [lower.pooled.id]) in origins:
+            yield from _owners(lower)
+
+
+def means(costs: Sequence[Cost]) -> dict[str, float]:
+    """The figures of some pieces of work, in `UNITS`."""
+    rows = [
+        (
+            c.messages,
+            c.sent / 1e3,
+            max(c.stored.values()) / 1e3,
+            max(c.cpu.values()) * 1e3,
+            sum(c.cpu.values()) * 1e3,
+        )
+        for c in costs
+    ]
+    return dict(zip(UNITS, map(statistics.fmean, zip(*rows, strict=True)), strict=True))
+
+
+def shape_of(text: str) -> tuple[int, ...]:
+    """The members at each level for a number of organizations."""
+    counts = (LEAF, *range(MEMBERS_MAX, 1, -1))
+    for shape in ((LEAF,), *((LEAF, a) for a in counts), *((LEAF, a, b) for a in counts for b in counts)):
+        if str(math.prod(shape)) == text:
+            return shape
+    raise argparse.ArgumentTypeError(f"{text} is not {LEAF} times one or two numbers up to {MEMBERS_MAX}")
+
+
+def _progress(what: str) -> Callable[[int, int], None]:
+    def told(done: int, total: int) -> None:
+        if done == total or not done % LEAF:
+            print(f"  {what}: {done} of {total}", file=sys.stderr, flush=True)
+        # A real node does not collect the garbage among the objects of all the other nodes.
+        gc.freeze()
+
+    return told
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench hierarchy", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="only the JSON line")
+    usual = [shape_of(size) for size in ("10", "100", "1000")]
+    parser.add_argument("--sizes", type=shape_of, nargs="+", default=usual, help="numbers of organizations")
+    parser.add_argument("--seed", type=int, default=0, help="chooses the liars, outages and lost messages")
+    options = parser.parse_args()
+    load, figures, spreads = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
+    refused, leaves = dict[int, str](), list[object]()
+    table = [f"{'':<22}{'count':>6}" + "".join(f"{f'{name} {unit}':>12}" for name, unit in UNITS.items())]
+    for shape in options.sizes:
+        hierarchy, size = Hierarchy(shape, options.seed), math.prod(shape)
+        gc.freeze()
+        hierarchy.pool(_progress(f"{size} organizations, coalitions that have pooled"))
+        hierarchy.check()
+        leaves.append(hierarchy.first_leaf())
+        if leaves[-1] != leaves[0]:
+            raise SystemExit(f"the decisions of the first leaf have another cost among {size} organizations")
+        for work, costs in hierarchy.costs.items():
+            name, row = f"{size} {work}", means(costs)
+            figures += (figure(f"{name} {each}", row[each], unit, None) for each, unit in UNITS.items())
+            spreads[f"{name} cpu"] = [means([each])["cpu"] for each in costs]
+            table.append(f"{name:<22}{len(costs):>6}" + "".join(f"{each:>12.1f}" for each in row.values()))
+        try:
+            length, seconds = hierarchy.verified(VERIFICATIONS)
+        except VerificationError as exc:
+            # The rules restrict a leaf's steps, so a liar's vote can differ and still support a permit.
+            if hierarchy.top.below or not any(
+                f"{liar}'s vote" in str(exc) for liar in hierarchy.top.network.lies
+            ):
+                raise SystemExit(f"the bundle of {size} organizations does not verify: {exc}") from exc
+            refused[size] = str(exc)
+            table.append(f"{size} bundle: refused, {exc}")
+            continue
+        spreads[f"{size} verify"], median = [1e3 * each for each in seconds], 1e3 * statistics.median(seconds)
+        figures += (
+            figure(f"{size} bundle", length / 1e3, "kB", None),
+            figure(f"{size} verify", median, "ms", None),
+        )
+        table.append(f"{size} bundle: {length / 1e3:.0f} kB, verified in {median:.0f} ms, {size} owners")
+    if not options.json:
+        print(
+            *table, "The decisions of the first leaf take the same messages and bytes at each size.", sep="\n"
+        )
+    described = machine(load, 1, spreads) | {"seed": options.seed, "bundles_refused": refused}
+    print(json.dumps({"bench": "hierarchy", "machine": described, "figures": figures}))
+
+
+if __name__ == "__main__":
+    main()

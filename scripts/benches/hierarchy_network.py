@@ -1,0 +1,204 @@
+"""One coalition of `hierarchy` in the tests' simulation: its faults, and a meter for each piece of work.
+
+Asks, votes and the requests for vouchers travel over the faulty network. Records that a node fetches or offers until
+they arrive are counted as one message, and are not lost.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from comity.attestation.authority import recognised, signing
+from comity.attestation.judgement import policy_facts
+from comity.attestation.machines.carrying import Collection
+from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.requester_events import Declined, Event, IntentFiled, StoreOwn, VoteArrived
+from comity.attestation.machines.voter import AskArrived, StoreRecords, StoreVote
+from comity.attestation.policy import engine
+from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.frames import (
+    Answer,
+    AskFrame,
+    AskVoucherFrame,
+    DeclineFrame,
+    RecordsFrame,
+    VoteFrame,
+    encode_frame,
+)
+from regions import answer_of
+from simulation import LIARS, Faults, Simulation
+from world import World
+
+FAULTS: Final = Faults(loss=0.02, duplicate=0.02, slow=0.01)
+WAIT_S: Final = 30
+"""Simulated seconds in which every message arrives that is not lost."""
+TRIES_MAX: Final = 60
+"""Waits after which a decision or a voucher counts as failed."""
+CACHES: Final = [
+    each
+    for module in (recognised, signing, policy_facts, engine)
+    for each in vars(module).values()
+    if hasattr(each, "cache_clear")
+]
+"""Verified vouchers, checked keys and answers of rules. Real members share none of them."""
+
+
+def forget() -> None:
+    for each in CACHES:
+        each.cache_clear()
+
+
+@dataclass
+class Cost:
+    """One piece of work. Stored bytes and CPU seconds are by member."""
+
+    messages: int = 0
+    sent: int = 0
+    stored: Counter[str] = field(default_factory=Counter[str])
+    cpu: defaultdict[str, float] = field(default_factory=lambda: defaultdict[str, float](float))
+
+
+class Network(Simulation):
+    """A coalition with as many faulty members as it tolerates: one is down, and the others lie."""
+
+    def __init__(self, world: World, seed: int) -> None:
+        super().__init__(world, seed, FAULTS)
+        self.names = sorted(world.members)
+        self.tolerated = (len(self.names) - 1) // 3
+        ways = self._random.sample(sorted(LIARS), max(self.tolerated - 1, 0))
+        self.lies = dict(zip(reversed(self.names), ways, strict=False))
+        self.cost, self._worked_last = Cost(), ""
+        self._kept = set[tuple[str, bytes]]()
+
+    def begin(self, actor: str, cost: Cost) -> None:
+        """Begin a piece of work. Another honest member is down for all of it. A liar supports its own work."""
+        self.liars = {name: LIARS[way] for name, way in self.lies.items() if name != actor}
+        honest = [each for each in self.names if each != actor and each not in self.lies]
+        self.down = {self._random.choice(honest): (self.now, math.inf)} if self.tolerated else {}
+        self.cost, self._worked_last = cost, ""
+
+    @contextmanager
+    def work(self, name: str) -> Generator[None]:
+        """Count a member's CPU time. It begins with empty caches if another member has worked since."""
+        if name != self._worked_last:
+            forget()
+        self._worked_last, began = name, time.process_time()
+        yield
+        self.cost.cpu[name] += time.process_time() - began
+
+    def keep(self, name: str, records: Iterable[SignedRecord]) -> None:
+        for each in records:
+            self.cost.stored[name] += 0 if (name, each.id) in self._kept else len(each.encoded())
+            self._kept.add((name, each.id))
+
+    def handle(self, name: str, event: Event | AskArrived) -> tuple[object, ...]:
+        with self.work(name):
+            if isinstance(event, AskArrived):
+                event = AskArrived(*_anew([event.ask]), _anew(event.attached))
+            elif isinstance(event, VoteArrived):
+                event = VoteArrived(event.ask, *_anew([event.vote]))
+            effects = super().handle(name, event)
+        for each in effects:
+            if isinstance(each, StoreOwn | StoreRecords | StoreVote):
+                self.keep(name, [each.vote] if isinstance(each, StoreVote) else each.records)
+        return effects
+
+    def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
+        if source == target:
+            self.at(self.now, deliver)
+        else:
+            self._count(source, message)
+            super().send(source, target, deliver)
+
+    def _count(self, source: str, message: Any) -> None:
+        began = time.process_time()
+        match message:
+            case AskArrived(ask, attached):
+                message = AskFrame(ask.encoded(), tuple(each.encoded() for each in attached))
+            case VoteArrived(_, vote):
+                message = VoteFrame(vote.encoded())
+            case Declined():
+                message = DeclineFrame(message.code, missing=message.missing)
+            case _:
+                pass
+        self.cost.messages += 1
+        self.cost.sent += len(encode_frame(message))
+        self.cost.cpu[source] += time.process_time() - began
+
+    def hand(self, source: str, targets: Iterable[str], records: Sequence[SignedRecord]) -> None:
+        """Bring records to members, as a fetch or an offer does."""
+        for name in targets:
+            if name != source:
+                self._count(source, RecordsFrame(tuple(each.encoded() for each in records)))
+            with self.work(name):
+                admitted = self.world[name].holdings.admit(_anew(records)).admitted
+            self.keep(name, (each.record for each in admitted))
+
+    def decide(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> Pursuit:
+        """Let time pass until an intent has one of some standings."""
+        name = intent.header.member
+        self.request(name, IntentFiled(intent))
+        for _ in range(TRIES_MAX):
+            self.run(self.now + WAIT_S)
+            pursuit = self.world[name].requester.pursuit(intent.id)
+            if pursuit is not None and pursuit.standing in until:
+                return pursuit
+            if pursuit is None or not pursuit.is_under_way():
+                raise SystemExit(f"a step of {name} was not permitted: {pursuit and pursuit.causes}")
+        raise SystemExit(f"a step of {name} is still {self.settled.get(intent.id)}")
+
+    def collect(self, collection: Collection) -> None:
+        """Ask all members for their words, as a carrier's node does, and wait for the answers."""
+        carrier = collection.request.statement.carrier
+
+        def ask(member: str, request: AskVoucherFrame) -> None:
+            self.send(carrier, member, lambda: answer(member, request), request)
+
+        def answer(member: str, request: AskVoucherFrame) -> None:
+            if (said := self._answer(member, request)) is not None:
+                self.send(member, carrier, lambda: take(member, said), said)
+
+        def take(member: str, said: Answer) -> None:
+            with self.work(carrier):
+                again = None if collection.is_complete else collection.take(member, said)
+            if again is not None:
+                ask(member, again)
+
+        for each in self.names:
+            ask(each, collection.request)
+        self.run(self.now + WAIT_S)
+
+    def _answer(self, member: str, request: AskVoucherFrame) -> Answer | None:
+        match self.lies.get(member):
+            case "mute":
+                return None
+            case "naysayer":
+                return DeclineFrame("not_vouched")
+            case "two_faced":
+                # It asks for the same records again and again.
+                return DeclineFrame("records_missing", missing=request.crossings[0].versions)
+            case "yes_man":
+                # Its signature is good, and its statement is another one.
+                said = request.statement
+                request = replace(request, statement=replace(said, not_after=said.not_after - 1))
+            case _:
+                pass
+        holdings, records = self.world[member].holdings, tuple(map(decode_record, request.records))
+        self.keep(member, (each for each in records if holdings.peek(each.id) is None))
+        with self.work(member):
+            answer = answer_of(self.world[member], request, int(self.now))
+        self.keep(member, map(decode_record, answer.records[:1]) if isinstance(answer, RecordsFrame) else ())
+        return answer
+
+
+def _anew(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
+    """Records as a receiver decodes them, without the results that the sender's objects have cached."""
+    return tuple(decode_record(each.encoded()) for each in records)
