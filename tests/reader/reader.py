@@ -144,8 +144,9 @@ def closure(bundle: Bundle, ids: Iterable[bytes]) -> set[bytes]:
 
 
 def relied_on(bundle: Bundle, ask: Record) -> list[bytes]:
-    """All that an ask names, and with `lineage` the lineage of every input of its intent (lineage.md section 3)."""
+    """All that an ask names, its vouchers' epochs, and with `lineage` that of every input (decision.md section 1)."""
     relied = list(ask.body.get("relied", ()))
+    relied += [i for named in relied if (it := bundle.find(named, "voucher")) for i in it.body["epochs"]]
     intent = bundle.find(ask.body["intent"], "intent")
     if not ask.body.get("lineage") or intent is None:
         return relied
@@ -422,8 +423,8 @@ def covering_claim(made: Record, permit: Record, intent: Record) -> dict[str, An
     return None
 
 
-def verify(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> dict[str, Any]:
-    """What was verified, to the level `signed`; `Bad` where anything does not hold (bundle.md section 3)."""
+def verified(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> Bundle:
+    """The bundle, verified to the level `signed`; `Bad` where anything does not hold (bundle.md section 3)."""
     read = read_bundle(bundle)
     verify_chain(read, coalition, epoch_number, epoch)
     verify_records(read)
@@ -445,6 +446,12 @@ def verify(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> 
             claimed = record.header["member"], body["asset"], body.get("partition", ""), body["generation"]
             need(claimed not in slots, "slot_twice", record)
             slots.add(claimed)
+    return read
+
+
+def verify(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> dict[str, Any]:
+    """What was verified."""
+    read = verified(bundle, coalition, epoch_number, epoch)
     return {
         "level": "signed",
         "not_higher": "this reader has no engine: it judged no vote again",

@@ -149,7 +149,7 @@ FORM_TABLES = """
         records:bytes{0-1318912}[0-100000]
     GovernanceState: tier:tier realm:realm owners:member[1-32] purpose:code weight:ppm
         data_classes?:class[0-32] authority_classes?:class[0-32] restrictions?:Term[0-32]
-        column_classes?:ClassedColumns[0-32] context_key?:bytes{0-32}
+        column_classes?:ClassedColumns[0-32] context_key?:bytes{0-32} vouched?:boolean
     ClassedColumns: column_class:class origin?:asset keys?:bytes{0-4096} listing?:digest every?:boolean
     Extent: items?:ranges columns?:ranges
     Term: code:code parameters?:map{0-8}
@@ -168,7 +168,9 @@ FORM_TABLES = """
     AuthorityClass: name:class weight:ppm issuers?:member[0-13] within?:class
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
-        releases?:Release[0-256] sealed?:class[0-256]
+        releases?:Release[0-256] sealed?:class[0-256] recognises?:Recognition[0-32]
+    Recognition: coalition:digest epoch_number:natural epoch:digest name:short made:time tier?:tier
+        classes?:classes{0-1024} not_after?:time
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
         unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000]
@@ -204,7 +206,9 @@ FORM_TABLES = """
         classes:ItemClass[1-1024] expires:time attempts_max:1-100
     ItemClass: asset:asset items:Item[1-10000] columns?:column[0-10000] inputs?:digest[0-10000]
         media_type?:short reversible?:boolean external_effect?:boolean parents?:natural[0-1024]
-        column_notes?:ColumnNote[0-10000]
+        column_notes?:ColumnNote[0-10000] crossings?:Crossing[0-1024] source?:digest
+    Crossing: origin:digest state:GovernanceState asset?:asset marked?:boolean vouched?:Vouched
+    Vouched: coalition:digest state:GovernanceState
     ColumnNote: name:column classes?:class[0-32] sources?:column[0-10000]
     Item: generation:natural partition?:short previous?:digest inputs?:digest[0-10000]
     CodeReference: digest:digest location?:short revision?:short authors?:spiffe[0-16]
@@ -238,8 +242,14 @@ FORM_TABLES = """
         bound_by?:=nothing|table|value
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural
     Verification: checks?:Cause[0-64]
-    Transition: type:=release|trust asset:pattern not_before:time not_after:time purpose?:short
-        tier_to?:tier
+    Transition: type:=cross|release|trust asset:pattern not_before:time not_after:time purpose?:short
+        tier_to?:tier to?:digest
+    Voucher: statement:VoucherStatement words:Word[1-13] epochs:digest[1-4096]
+    VoucherStatement: coalition:digest epoch:digest to:digest carrier:member entries:digest[1-1024]
+        not_after:time onward?:Destination[0-256]
+    Destination: to:digest asset:pattern purpose?:short
+    Word: observation:bytes{0-32768} certificate:bytes{0-32768}
+    RecognisedEpoch: epoch:bytes{0-524288} commits?:bytes{0-32768}[0-13]
 """
 FORMS = dict(re.findall(r"^    (\w+):((?: .+)?\n(?: {8}.+\n)*)", FORM_TABLES, re.MULTILINE))
 # kinds.md: kind, the role that signs, whether its body may be erased, form, outcomes.
@@ -264,6 +274,7 @@ KINDS = {
     comment any kept Comment
     reference_values organization kept ReferenceValues
     endorsement any kept Endorsement
+    recognised_epoch node kept RecognisedEpoch
     intent node erasable Intent
     observation any erasable Observation approved disputed failed observed passed withdrawn
     launch_ticket subject erasable LaunchTicket
@@ -279,6 +290,7 @@ KINDS = {
     verification any erasable Verification failed passed
     transition organization kept Transition
     share_release node erasable ShareRelease
+    voucher node erasable Voucher
     checkpoint node kept Checkpoint
     cosignature node kept Cosignature
     misbehaviour node kept Misbehaviour
@@ -320,9 +332,9 @@ def fits(kind: str, value: Any) -> bool:
         return type(value) is int and least <= value <= most
     if what == "{bytes":
         return type(value) is bytes and least <= len(value) <= most
-    if what in {"{map", "{claims"}:
+    if what in {"{map", "{claims", "{classes"}:
         bounded = type(value) is dict and least <= len(value) <= most
-        entry = claim if what == "{claims" else named_parameter
+        entry = {"{map": named_parameter, "{claims": claim, "{classes": translated_class}[what]
         return bounded and all(entry(key, value[key]) for key in value)
     if type(value) is not list or not least <= len(value) <= most:
         return False
@@ -344,6 +356,10 @@ def named_parameter(name: Any, value: Any) -> bool:
 
 def claim(name: Any, value: Any) -> bool:
     return fits("code", name) and type(value) is int and -128 <= value <= 127
+
+
+def translated_class(name: Any, value: Any) -> bool:
+    return fits("class", name) and fits("class", value)
 
 
 def is_ranges(value: Any) -> bool:
@@ -402,6 +418,8 @@ DEPENDENCIES = {
     "actuation": ("intent", "permit", "start", "inputs", "transitions", "attestation"),
     "attestation": ("endorsements",),
     "appraisal": ("attestation", "endorsements"),
+    "share_release": ("intent", "permit", "versions"),
+    "voucher": ("epochs",),
     "cosignature": ("checkpoint",),
 }
 
