@@ -418,7 +418,6 @@ DEPENDENCIES = {
     "actuation": ("intent", "permit", "start", "inputs", "transitions", "attestation"),
     "attestation": ("endorsements",),
     "appraisal": ("attestation", "endorsements"),
-    "share_release": ("intent", "permit", "versions"),
     "voucher": ("epochs",),
     "cosignature": ("checkpoint",),
 }

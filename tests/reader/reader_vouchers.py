@@ -55,7 +55,8 @@ def chain_of(carried: list[Record]) -> list[Record]:
         need(record.kind == "recognised_epoch", "epoch_missing")
         epoch = read_body(read_record(record.body["epoch"]))
         need(epoch.kind == "epoch", "epoch_wrong")
-        check_epoch(epoch, chain, [read_record(commit) for commit in record.body.get("commits", [])])
+        commits = record.body.get("commits", []) if chain else []
+        check_epoch(epoch, chain, [read_record(commit) for commit in commits])
         chain.append(epoch)
     return chain
 
@@ -116,7 +117,8 @@ def covered_under(bundle: Bundle, permit: Record, recognised: dict[bytes, Form])
     adverse = [record for i in relied + named if (record := bundle.find(i, "recognised_epoch"))]
     covered: Covered = {}
     left, reasons = set(), []
-    for voucher in filter(None, (bundle.find(i, "voucher") for i in relied)):
+    vouchers = filter(None, (bundle.find(i, "voucher") for i in relied))
+    for voucher in sorted(vouchers, key=lambda each: (each.body["statement"]["not_after"], each.id)):
         try:
             signers = signers_of(bundle, voucher, recognised, t)
         except Bad as error:
@@ -124,7 +126,7 @@ def covered_under(bundle: Bundle, permit: Record, recognised: dict[bytes, Form])
             continue
         said = voucher.body["statement"]
         keys = {(said["carrier"], said["coalition"], entry): signers for entry in said["entries"]}
-        covered = keys | covered
+        covered |= keys
         left |= set() if is_superseded(bundle, voucher, adverse, t) else set(keys)
     need(left == set(covered), "voucher_struck", permit)
     return covered, reasons

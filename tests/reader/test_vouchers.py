@@ -1,0 +1,177 @@
+"""The second reader and the product accept the same vouchers, and catch a quorum that relies on a bad one."""
+
+from __future__ import annotations
+
+from importlib import import_module, resources
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.offline import verify_bundle
+from comity.protocol.editions import Edition
+from comity.protocol.errors import VerificationError
+from comity.protocol.execution import Observation
+from comity.protocol.limits import VOUCHER_S
+from comity.protocol.records import decode_body
+from comity.protocol.vouchers import RecognisedEpoch, Word
+from next_epochs import commits, successor
+from regions import Border, above, recognition_of
+from stories import permit_of, released, roots_of, share
+from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, World
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(str(Path(__file__).parent))
+    reader: Any = import_module("reader")
+    vouchers: Any = import_module("reader_vouchers")
+
+EAST, WEST = "east.example", "west.example"
+SIGNERS = (NORTH, SOUTH, EAST)
+
+
+def both_say(world, target):
+    """What the reader and the product make of a bundle: its vouchings, or why it is bad."""
+    data, roots = export_bundle([target.id], world[target.header.member].holdings).encoded(), roots_of(world)
+    bundle = reader.verified(data, roots.coalition, 0, roots.epoch)
+    try:
+        ours = vouchers.vouchings(bundle)
+    except reader.Bad as bad:
+        ours = bad.reason
+    try:
+        report = verify_bundle(data, roots, {ENGINE: Edition.FOURTH})
+    except VerificationError as error:
+        return ours, error.reason
+    return ours, {(v.asset, v.by.recognition.coalition, v.by.quorum.signers) for v in report.vouched}
+
+
+class Story:
+    """NORTH carries what SOUTH has made. `later` is an epoch that the region has adopted, and the alliance pins."""
+
+    def __init__(self, *, later=False, ballots=False):
+        region = self.region = World((*SIGNERS, WEST), edition=Edition.FOURTH, ballots=ballots)
+        version, pin = released(region, SOUTH), {}
+        if later:
+            epoch = successor(region, START - 10, certificate="ballot" if ballots else "unanimous")
+            pin = {"epoch": epoch.id, "epoch_number": 1}
+            for member in region.members.values():
+                member.holdings.adopt(epoch, commits=commits(region, epoch, SIGNERS * ballots))
+        self.upper = above((NORTH, SOUTH, INSTITUTE), recognition_of(region, "The Région 7!", **pin))
+        self.border = Border(region, self.upper, NORTH)
+        self.border.agree(SOUTH)
+        self.crossing, self.wanted = self.border.crossing(version)
+        (self.voucher,) = self.border.carry(self.wanted)
+        self.body = decode_body(self.voucher)
+        self.permit = permit_of(self.upper, self.border.intent(self.crossing))
+        self.vouching = (f"{NORTH}/shared/regional", region.genesis.id, SIGNERS)
+
+    def signed(self, **changes):
+        """The fields of a voucher whose changed statement a quorum below has signed."""
+        statement, words = replace(self.body.statement, **changes), []
+        for member in (self.region[name] for name in SIGNERS):
+            body, subject = Observation(NO_SALT, "vouched"), (statement.digest(),)
+            said = member.node.write("observation", body, START, subject=subject, outcome="observed")
+            words.append(Word(said.encoded(), member.certificate.encoded()))
+        return {"statement": statement, "words": tuple(words)}
+
+    def forged_epoch(self):
+        """The fields of a voucher under a further epoch, which only the carrier has signed."""
+        last = self.region[NORTH].holdings.epoch.verified.record
+        epoch = successor(self.region, START - 5, after=last, signers=(NORTH,))
+        said = self.upper[NORTH].node.write(
+            "recognised_epoch", RecognisedEpoch(NO_SALT, epoch.encoded()), START
+        )
+        self.upper.tell(said)
+        return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, said.id)}
+
+    def state(self, **changes):
+        return {"crossing": replace(self.crossing, state=replace(self.crossing.state, **changes))}
+
+    def lied(self, crossing=None, **changes):
+        """The good permit and its votes, signed again for another crossing or another voucher."""
+        holdings, good = self.upper[NORTH].holdings, decode_body(self.permit)
+
+        def again(record_id, **changes):
+            held = holdings.get(record_id)
+            header, body = held.header, replace(held.body, salt=NO_SALT, **changes)
+            said = self.upper[header.member].node.write(header.kind, body, header.at, subject=header.subject)
+            assert not holdings.admit([said]).rejected
+            return said
+
+        voucher = again(self.voucher.id, **changes)
+        (group,) = holdings.get(good.intent).body.classes
+        intent = again(good.intent, classes=(replace(group, crossings=(crossing or self.crossing,)),))
+        relied = {*holdings.get(good.ask).body.relied} - {self.voucher.id} | {voucher.id}
+        ask = again(good.ask, intent=intent.id, relied=tuple(sorted(relied)))
+        votes = sorted(again(vote, intent=intent.id, ask=ask.id).id for vote in good.votes)
+        return again(self.permit.id, intent=intent.id, ask=ask.id, votes=tuple(votes))
+
+
+@pytest.mark.parametrize(("later", "ballots"), [(False, False), (True, False), (True, True)])
+def test_both_name_the_quorum_behind_a_crossing(later, ballots):
+    story = Story(later=later, ballots=ballots)
+    assert len(story.body.epochs) == 1 + later
+    assert both_say(story.upper, story.upper[NORTH].actuate(story.permit)) == ({story.vouching},) * 2
+
+
+def test_both_follow_a_pooled_result_to_a_third_level():
+    story = Story()
+    alliance, regional = story.upper, story.upper[NORTH].actuate(story.permit)
+    share(alliance, NORTH, INSTITUTE)
+    intent = alliance[INSTITUTE].intent("shared/pooled", inputs=[regional.id])
+    pooled = alliance[INSTITUTE].actuate(permit_of(alliance, intent))
+    assert both_say(alliance, pooled) == ({story.vouching},) * 2
+    top = Border(alliance, above((INSTITUTE, BOARD), recognition_of(alliance, "")), INSTITUTE)
+    top.agree(NORTH, SOUTH)
+    story.border.agree(SOUTH, to=top.upper)
+    story.border.carry(story.wanted)
+    crossing, wanted = top.crossing(pooled)
+    top.carry(wanted)
+    made = top.upper[INSTITUTE].actuate(permit_of(top.upper, top.intent(crossing)))
+    vouching = (f"{INSTITUTE}/shared/regional", alliance.genesis.id, (NORTH, SOUTH, INSTITUTE))
+    assert both_say(top.upper, made) == ({vouching},) * 2
+
+
+LIES = {
+    "too few words": ("words_few", lambda s: {"words": s.body.words[:2]}),
+    "one member twice": ("word_twice", lambda s: {"words": (*s.body.words[:2], s.body.words[0])}),
+    "another statement": ("word_wrong", lambda s: {"words": s.signed(not_after=START + 999)["words"]}),
+    "another destination": ("for_another_coalition", lambda s: s.signed(to=bytes(32))),
+    "another carrier": ("for_another_carrier", lambda s: s.signed(carrier=SOUTH)),
+    "ended": ("ended", lambda s: s.signed(not_after=START)),
+    "for over a day": ("word_untimely", lambda s: s.signed(not_after=START + VOUCHER_S + 1)),
+    "before the pin": (
+        "pin_missed",
+        lambda s: s.signed(epoch=s.region.genesis.id) | {"epochs": s.body.epochs[:1]},
+    ),
+    "a forged epoch": ("epoch_unsigned", Story.forged_epoch),
+    "no stand-in": ("crossing_altered", lambda s: s.state(owners=(SOUTH,))),
+    "a dropped owner": ("crossing_altered", lambda s: s.state(owners=s.crossing.state.owners[1:])),
+    "a dropped obligation": ("crossing_altered", lambda s: s.state(restrictions=())),
+    "a dropped class": ("crossing_altered", lambda s: s.state(data_classes=())),
+    "another version": ("not_covered", lambda s: {"crossing": replace(s.crossing, origin=bytes(32))}),
+}
+
+
+@pytest.fixture(scope="module")
+def story():
+    return Story(later=True)
+
+
+def test_a_permit_that_is_signed_again_for_a_good_voucher_verifies(story):
+    assert both_say(story.upper, story.lied(**story.signed(not_after=START + 999))) == (set(), set())
+
+
+@pytest.mark.parametrize(("reason", "lie"), LIES.values(), ids=LIES)
+def test_both_catch_a_quorum_that_lies(story, reason, lie):
+    assert both_say(story.upper, story.lied(**lie(story))) == (reason, "judgement_differs")
+
+
+def test_the_permits_of_the_conformance_vectors_have_the_right_flags():
+    data = resources.files("comity.attestation.bundles").joinpath("conformance-4.bundle").read_bytes()
+    coalition = reader.read_bundle(data).coalition
+    bundle = reader.verified(data, coalition, 0, coalition)
+    permits = [record for record in bundle.records.values() if record.kind == "permit"]
+    assert any([vouchers.check_permit(bundle, permit) for permit in permits])  # noqa: C419  # each is checked
