@@ -57,6 +57,7 @@ nav:
       - Change a coalition: change-coalition.md
       - Share data: share-data.md
       - Seal data: sealing.md
+      - Combine coalitions: recognition.md
   - People and agents:
       - Keys and credentials: access.md
       - Approvals: approvals.md

@@ -1,4 +1,4 @@
-"""Three organizations do what docs/coalitions.md and docs/join.md say: real nodes, libp2p and Dagster."""
+"""Organizations do what docs/coalitions.md, join.md and recognition.md say: real nodes, libp2p and Dagster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from transcripts import Typed, steps_of
 pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[3] / "docs/coalitions.md"
-SENT = re.compile(r"\b(clinic|institute|registry|coalition|second)\.toml|\bexport\.bundle")
+SENT = re.compile(r"\b(clinic|institute|registry|ministry|coalition|second)\.toml|\bexport\.bundle")
 """The files that the organizations send each other."""
 BEFORE = """\
 ```console
@@ -67,6 +67,14 @@ has left registry.
 """The proof for outsiders, an internal version that is invalidated, and a second study."""
 
 
+MINISTRY = """\
+```console
+ministry$ comity init ministry.example
+ministry$ cp node/card.toml ministry.toml
+```
+"""
+
+
 def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
     fingerprint = ""
     for step in steps_of(text):
@@ -79,25 +87,29 @@ def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
             command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
             command = command.replace("MEMBER", f"{name}.example")
             command = command.replace("ADDRESS", f"127.0.0.1:{free_ports(1)[0]}")
-            if "SECOND" in command:
-                rows = json.loads(who["registry"].type("comity coalition list --json"))
-                (second,) = [row["coalition"] for row in rows if row["name"] == "registry"]
-                command = command.replace("SECOND", second)
+            for word, member, wanted in (
+                ("SECOND", "registry", "registry"),
+                ("ALLIANCE", "clinic", "alliance"),
+            ):
+                if word in command:
+                    rows = json.loads(who[member].type("comity coalition list --json"))
+                    (found,) = [row["coalition"] for row in rows if row["name"] == wanted]
+                    command = command.replace(word, found)
             said = who[name].type(command)
             step.require_shown(said)
             if "coalition sign" in command:
                 (fingerprint,) = FINGERPRINT.findall(said)
 
 
-def test_three_organizations_do_what_the_pages_say() -> None:
+def test_organizations_do_what_the_pages_say() -> None:
     with short_folder() as place, ExitStack() as stack:
-        for name in ("clinic", "institute", "registry", "mail", "dagster"):
+        for name in ("clinic", "institute", "registry", "ministry", "mail", "dagster"):
             (place / name).mkdir()
         who = {
             name: stack.enter_context(
                 closing(QuickTerminal(place / name, exported=[f"export COMITY_HOME={place}/{name}/node"]))
             )
-            for name in ("clinic", "institute", "registry")
+            for name in ("clinic", "institute", "registry", "ministry")
         }
         who["clinic"].type(f"export DAGSTER_HOME={place}/dagster")
         (place / "clinic/definitions.py").write_text(definitions())
@@ -123,3 +135,8 @@ def test_three_organizations_do_what_the_pages_say() -> None:
         (place / "mail/later").mkdir()
         Admission(you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later").follow()
         eventually(lambda: REGISTRY in {row["member"] for row in reader.intents()})
+
+        (place / "mail/coalition.toml").unlink()
+        (place / "mail/export.bundle").unlink()
+        type_all(MINISTRY + PAGE.with_name("recognition.md").read_text(), who, place / "mail")
+        assert b"partner_export" not in stored("ministry")
