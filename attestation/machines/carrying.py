@@ -178,7 +178,7 @@ class Carrier:
             fresh = (
                 e
                 for e, it in said.items()
-                if now + RENEW_S < it.not_after and sound[e].onward == {*it.onward}
+                if now + RENEW_S < it.not_after and sound[e].onward == frozenset(it.onward)
             )
             batches = list(_batches({entry: sound[entry] for entry in sound.keys() - set(fresh)}))
         return [self._collection(each, now) for each in batches]
