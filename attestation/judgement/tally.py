@@ -202,6 +202,20 @@ def could_be_more(
     return sure >= epoch.quorum or (best is not None and _rank(best) > _rank(permitted))
 
 
+def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
+    """The members whose votes may be lies: only f say so, and more than f with the same engine say something else."""
+    alike: dict[tuple[bytes, object], list[str]] = {}
+    for vote in votes:
+        body = vote.body
+        said = (body.working, body.adverse, body.expires, encode_judgements(body))
+        alike.setdefault((body.engine, said), []).append(vote.member)
+    sure = {engine for (engine, _), members in alike.items() if len(members) > epoch.faults}
+    few = (
+        members for (engine, _), members in alike.items() if engine in sure and len(members) <= epoch.faults
+    )
+    return frozenset(member for members in few for member in members)
+
+
 def _best_claim(
     votes: tuple[VoteRecord, ...],
     intent: Intent,

@@ -27,6 +27,7 @@ from comity.attestation.judgement.tally import (
     Permitted,
     RefusedByQuorum,
     Undecided,
+    contradicted,
     could_be_more,
     countable,
     left_to_wait_for,
@@ -327,6 +328,14 @@ class Requester:
             result = left_to_wait_for(result, votes, pursuit.ask, pursuit.intent, epoch, doubted) or result
         if isinstance(result, Permitted):
             silent = frozenset(epoch.members) - answered
+            odd = contradicted(votes, epoch)
+            if any(vote.member in odd for vote in result.votes):
+                # A false vote does no harm to a claim. But no bundle with it can be judged again.
+                other = tally(votes, pursuit.ask, pursuit.intent, epoch, doubted | odd)
+                if isinstance(other, Permitted) and other.claims == result.claims:
+                    result = other
+                elif not final:
+                    return ()
             if final or not could_be_more(result, votes, pursuit.ask, pursuit.intent, epoch, silent, doubted):
                 return self._permit(pursuit, result)
             return ()

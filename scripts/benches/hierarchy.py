@@ -276,7 +276,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="chooses the liars, outages and lost messages")
     options = parser.parse_args()
     load, figures, spreads = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
-    refused, leaves = dict[int, str](), list[object]()
+    leaves = list[object]()
     table = [f"{'':<22}{'count':>6}" + "".join(f"{f'{name} {unit}':>12}" for name, unit in UNITS.items())]
     for shape in options.sizes:
         hierarchy, size = Hierarchy(shape, options.seed), math.prod(shape)
@@ -294,14 +294,7 @@ def main() -> None:
         try:
             length, seconds = hierarchy.verified(VERIFICATIONS)
         except VerificationError as exc:
-            # The rules restrict a leaf's steps, so a liar's vote can differ and still support a permit.
-            if hierarchy.top.below or not any(
-                f"{liar}'s vote" in str(exc) for liar in hierarchy.top.network.lies
-            ):
-                raise SystemExit(f"the bundle of {size} organizations does not verify: {exc}") from exc
-            refused[size] = str(exc)
-            table.append(f"{size} bundle: refused, {exc}")
-            continue
+            raise SystemExit(f"the bundle of {size} organizations does not verify: {exc}") from exc
         spreads[f"{size} verify"], median = [1e3 * each for each in seconds], 1e3 * statistics.median(seconds)
         figures += (
             figure(f"{size} bundle", length / 1e3, "kB", None),
@@ -312,7 +305,7 @@ def main() -> None:
         print(
             *table, "The decisions of the first leaf take the same messages and bytes at each size.", sep="\n"
         )
-    described = machine(load, 1, spreads) | {"seed": options.seed, "bundles_refused": refused}
+    described = machine(load, 1, spreads) | {"seed": options.seed}
     print(json.dumps({"bench": "hierarchy", "machine": described, "figures": figures}))
 
 

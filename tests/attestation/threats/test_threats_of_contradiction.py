@@ -20,12 +20,14 @@ from comity.attestation.judgement.tally import (
     permit_problem,
     tally,
 )
-from comity.attestation.machines.requester_events import VoteArrived
+from comity.attestation.machines.gathering import VOTES_WAIT_S
+from comity.attestation.machines.requester_events import IntentFiled, SendAsk, TimePassed, VoteArrived
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.contradictions import proof_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Ask, ScopeEpoch
 from comity.protocol.outcome import Mode
+from comity.protocol.records import decode_body
 from next_epochs import successor
 from stories import permit_of, released, share
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
@@ -289,3 +291,21 @@ def test_an_epoch_that_all_sign_counts_its_votes_again() -> None:
     assert second.number == first.number + 1
     assert north.holdings.discounted(second.id) == frozenset()
     assert world.decide(north.intent("plain/a"), down=[BOARD]).standing == "permitted"
+
+
+@pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
+def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(others) -> None:
+    world = World()
+    institute = world[INSTITUTE]
+    intent, requester = institute.intent("plain/x"), institute.requester
+    (sent,) = (each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendAsk))
+    for name in (BOARD, *others):
+        answers = world[name].voter.handle(START, AskArrived(sent.ask, sent.attached))
+        (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
+        if name == BOARD:
+            false = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
+            vote = world[BOARD].node.write("vote", false, START, subject=vote.header.subject)
+        requester.handle(START, VoteArrived(sent.ask.id, vote))
+    requester.handle(START + VOTES_WAIT_S, TimePassed())
+    votes = requester.pursuit(intent.id).permit.body.votes
+    assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)
