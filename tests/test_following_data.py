@@ -137,6 +137,7 @@ class Clinic(RuleBasedStateMachine):
                     # The other operations read the stores without Comity.
                     self.operations.do("settle")
                     self.operations.do("seal")
+                    self.operations.do("carry")
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
@@ -159,5 +160,5 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert not findings, told(findings)
     assert done.total() > 10
     assert done["end"]
-    assert done["seal"] == coalitions - 1 or thorough
+    assert done["seal"] == done["carry"] == coalitions - 1 or thorough
     assert coalitions > 1 or all(done[f"make {name}"] for kind, name in IN_ENGINES if kind == "make")

@@ -23,6 +23,7 @@ from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import authorities_of_inputs
 from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
+from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.judge import code_counted, judge
 from comity.attestation.judgement.lineage import Certificates, actuation_problem
 from comity.attestation.judgement.recognition import Vouching, vouchings
@@ -38,7 +39,7 @@ from comity.protocol.contradictions import Slot, accused_by, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import Form, encode
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Actuation, Ask, Intent, Permit, Refusal, Start, Vote
+from comity.protocol.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import member_of
 from comity.protocol.relied import relied_on
@@ -196,9 +197,12 @@ def _vouched(
     """The vouchers under which data crossed into some versions, each with the id of the version's intent."""
     found: list[tuple[bytes, Vouching]] = []
     governance_at = cache(lambda epoch: holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH)))
-    for permit_id, asset in sorted({(each.body.permit, each.body.asset) for each in made}):
-        permit = held[permit_id].as_a(Permit).body
-        groups = [each for each in held[permit.intent].as_a(Intent).body.classes if each.asset == asset]
+    filled: dict[tuple[bytes, str], dict[int, ItemClass]] = {}
+    for version in made:
+        if (item := read_version(version.body, held.get)) is not None and item.group.crossings:
+            filled.setdefault((version.body.permit, version.body.asset), {})[item.claim.index] = item.group
+    for (permit_id, asset), classes in sorted(filled.items()):
+        permit, groups = held[permit_id].as_a(Permit).body, list(classes.values())
         origins = {each.origin for group in groups for each in group.crossings if each.vouched}
         if origins and (governance := governance_at(permit.epoch)) is not None:
             said = vouchings(permit, groups, held.get, governance)

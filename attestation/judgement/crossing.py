@@ -137,7 +137,7 @@ def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
     for crossing in group.crossings:
         if (said := crossing.vouched) is not None and (recognition := recognitions.get(said.coalition)):
             if names := untranslated(said.state, recognition):
-                yield refuse("class_untranslated", coalition=recognition.name, name=names[0])
+                yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
             elif not covers(
                 crossing.state, translated(said.state, recognition, case.governance.epoch.members)
             ):

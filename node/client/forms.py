@@ -326,13 +326,18 @@ class StepAnswer:
 
     @property
     def waits_for(self) -> list[TermForm]:
-        """The reasons why an undecided step waits, for people. Declined approvals come before the needs."""
-        return [*self.declined, *self.needs]
+        """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
+        return [*self.declined, *self.needs, *(each for each in self.causes if each.code in _VOUCHER_LACKS)]
 
     @property
     def declined(self) -> list[TermForm]:
         """The causes that name who declined to approve."""
         return [cause for cause in self.causes if cause.code == "approval_declined"]
+
+
+_VOUCHER_LACKS = frozenset(
+    {"input_not_vouched", "voucher_missing", "voucher_votes_missing", "owner_not_agreed", "version_unsound"}
+)
 
 
 @dataclass(frozen=True, slots=True)

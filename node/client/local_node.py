@@ -51,7 +51,7 @@ _PROJECT_FILE: Final = ".comity-local"
 """The file beside the homes that names the project."""
 _IN_FORCE: Final = "rules.sha256"
 _ANSWER_BYTES: Final = 65_536
-_NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\bcode_review\b')
+_NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:code_review|voucher)\b')
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class LocalNode:
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (self.digest_in_force() != self.rules_digest() or not answers(self.home))
             if is_new and any(_NEEDS_REVIEW.search(each.read_bytes()) for each in self.rules.glob("*.cedar")):
-                return "a local node leaves out the rules that need a code review. In production, steps wait for it"
+                return "a local node leaves out the rules that need a code review or a voucher. Production does not"
         return ""
 
     def rules_digest(self) -> str:

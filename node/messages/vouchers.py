@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from comity.protocol.spelling import assets_as_written
-from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.attestation.judgement.recognition import Vouching
@@ -34,6 +33,6 @@ def vouched_rows(found: Iterable[Vouching]) -> list[VouchedData]:
 def vouched_sentence(row: VouchedData) -> str:
     return (
         f"{row['name']} ({row['coalition'][:16]}, epoch {row['epoch']}) vouched for data in"
-        f" {assets_as_written(row['asset'])}, until {date_of(row['until'])}: signed by {len(row['signers'])} of"
+        f" {assets_as_written(row['asset'])} at the time of the permit: signed by {len(row['signers'])} of"
         f" {row['members']}, {', '.join(row['signers'])}"
     )

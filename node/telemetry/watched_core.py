@@ -134,7 +134,8 @@ class WatchedCore(Core):
         admission = super()._admission(offered, source)
         for record in admission.admitted:
             self.metrics.admitted.add(record.header.kind)
-            if record.is_adverse():
+            # An epoch of a recognised coalition ends its older vouchers, and is no sign of trouble.
+            if record.is_adverse() and record.header.kind != "recognised_epoch":
                 self.metrics.adverse.add(record.header.kind)
                 log.warning(
                     "adverse_record",

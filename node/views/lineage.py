@@ -165,7 +165,7 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         known["governance"] = _governance(state)
     if permit is not None:
         known["voters"] = sorted({vote.member for vote in holdings.get_all(permit.body.votes, Vote)})
-    if permit is not None and (vouched := vouched_under(core, permit.body, body.asset)):
+    if permit is not None and (vouched := vouched_under(core, permit.body, body.asset, body.partition)):
         known["vouched"] = vouched
     if intent is not None:
         known["requester"], run = intent.body.requester, intent.body.run
@@ -204,8 +204,10 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
     }
 
 
-def vouched_under(core: Core, permit: Permit, asset: str = "") -> list[VouchedData]:
-    """The vouchers that a permit rests on for one of its assets, or for all."""
+def vouched_under(
+    core: Core, permit: Permit, asset: str = "", partition: str | None = None
+) -> list[VouchedData]:
+    """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
     holdings = core.holdings
     epoch, intent = holdings.epochs.get(permit.epoch), holdings.get(permit.intent, Intent)
     ask = holdings.get(permit.ask, Ask) if holdings.state.count("recognised_epoch") else None
@@ -216,6 +218,7 @@ def vouched_under(core: Core, permit: Permit, asset: str = "") -> list[VouchedDa
         each.group
         for each in permitted_classes(intent.body, permit.claims)
         if asset in ("", each.group.asset)
+        and (partition is None or each.group.index_of(partition) is not None)
     ]
     return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
 

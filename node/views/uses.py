@@ -12,6 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, cast
 
+from comity.attestation.authority.findings import short
 from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE, STORE, deletions
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals_named
@@ -28,7 +29,7 @@ from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import Filed, in_pages
 from comity.node.views.keys import KeyHolders
 from comity.protocol.contradictions import slot_of
-from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
+from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
 from comity.protocol.governance import Credential
 from comity.protocol.limits import INT_MAX
 from comity.protocol.sealing import keys_subject
@@ -184,7 +185,7 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
         "looks": sorted(found.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(found.looks) - LISTED_MAX),
         "keys": found.keys.listed(),
-        "unknown": [*_unrecorded(core, named.asset, period), *found.unknown(copies)],
+        "unknown": [*_unrecorded(core, named.asset, period), *found.unknown(copies), *_let_cross(core)],
     }
 
 
@@ -402,6 +403,7 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
         "unknown": [
             *_unrecorded(core, named.asset, period),
             *_beyond(rows.values()),
+            *_let_cross(core),
             *[NOT_REACHED] * bool(old),
         ],
     }
@@ -531,6 +533,17 @@ def _beyond(rows: Iterable[MadeFrom]) -> Iterator[str]:
         yield (
             f"Partners got copies: {first_of(partners)}. Assets that they made from them are listed if their records"
             " have reached this node."
+        )
+
+
+def _let_cross(core: Core) -> Iterator[str]:
+    """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
+    own = (each.body for each in core.holdings.every(Transition) if each.member == core.identity.member)
+    others = {each.to for each in own if each.type == "cross"} - {each.coalition for each in core.coalitions}
+    if names := sorted(short(each) for each in others if each is not None):
+        yield (
+            f"You have agreed that data cross into other coalitions: {first_of(names)}. Uses, results and copies"
+            " there are known only to their members."
         )
 
 

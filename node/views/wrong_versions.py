@@ -159,7 +159,7 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
         return TermForm(
             "input_marked",
             {"member": member, "input": source},
-            message=f"{member} reports that its input was invalidated later: {source}",
+            message=f"{member} reports that its input was invalidated or tainted later: {source}",
         )
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
@@ -190,8 +190,12 @@ def _input_named(core: Core, made: Made, beginning: str) -> str:
         )
         intent = core.holdings.get(made.body.intent, Intent)
         crossings = (each for group in intent.body.classes for each in group.crossings) if intent else ()
-        is_crossing = any(short(each.origin) == beginning for each in crossings)
-        return inside or (f"internal data of {made.member}" if is_crossing else beginning or "something")
+        crossing = next((each for each in crossings if short(each.origin) == beginning), None)
+        if inside or crossing is None:
+            return inside or beginning or "something"
+        return (
+            f"data that {made.member} has carried" if crossing.vouched else f"internal data of {made.member}"
+        )
     body = source.body
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 

@@ -76,7 +76,7 @@ def waits_for(answer: StepAnswer) -> str:
     if answer.outcome == "held":
         silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
         return "votes: no quorum is reachable" + (f"; silent: {', '.join(silent)}" if silent else "")
-    return listed(answer.waits_for)
+    return listed(answer.waits_for) if answer.waits_for else "the votes of the members"
 
 
 def listed(terms: Sequence[TermForm]) -> str:

@@ -396,8 +396,8 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
     _say_statements(out, each.get("statements", {}))
-    for row in each.get("vouched", ()):
-        out.print(f"  {vouched_sentence(row)}")
+    for vouched in each.get("vouched", ()):
+        out.print(f"  {vouched_sentence(vouched)}")
     _say_approvals(out, asked["approvals"])
     has_failed = bool(failures_of(each, found["refused"]))
     # A node of an earlier release does not list them.

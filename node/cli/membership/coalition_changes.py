@@ -365,9 +365,7 @@ def succeed(
     old: Annotated[Path, argument("FILE", "The coalition file of the old coalition.")],
     card: Annotated[
         list[Path],
-        option(
-            "FILE", "The public card of a member's new node directory. Give one for each member.", "--card"
-        ),
+        option("FILE", "The public card of a member. Give one for each member.", "--card"),
     ],
     out: DraftFileOption = Path("coalition.toml"),
     force: ForceOption = False,
@@ -375,9 +373,9 @@ def succeed(
     """Found the successor of a coalition that cannot change itself any more, because too many members are gone.
 
     It has the same name, taxonomy and policies, and its first configuration version (epoch) names the last one of the
-    old coalition. Each member makes a new node directory for it, and signs as for any new coalition. The old node
-    directories stay: their bundles verify with the old roots, and `comity adopt` brings the present data into the
-    lineage of the new coalition.
+    old coalition. Each member signs and joins it as any new coalition, and its versions cross into it. A member that
+    starts with a new node directory keeps the old one, whose bundles verify with the old roots. It records its present
+    data again with `comity adopt`.
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition

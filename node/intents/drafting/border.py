@@ -31,6 +31,7 @@ from comity.node.core.core import Core
 from comity.node.core.vouching import carried_from, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
+from comity.node.facts.sealing import seals
 from comity.node.facts.versions import lineage_problem, require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
@@ -112,6 +113,7 @@ class _Border:
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
                 _require_agreed(core, asset, self._purpose, data)
+                _require_sealed(core, asset, data)
                 made = {_origin(core, each): each for each in data}
                 crossings[asset] = tuple(_crossed(core, *each, output.forms) for each in sorted(made.items()))
                 crossed |= {origin: each.slots for origin, each in made.items()}
@@ -351,6 +353,23 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
                 409,
                 f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
                 f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+            )
+
+
+def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:
+    """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
+    below = {each.coalition: each for each in carried_from(core)}
+    for each, said in ((each, each.vouched) for each in data if each.vouched is not None):
+        lower, inherited_from = (
+            below[said.coalition],
+            None if governance_in(core).governs(asset) else each.state,
+        )
+        if seals(lower, each.slots[0][1], said.state) and not seals(core, asset, inherited_from):
+            raise Refused(
+                "crossing_not_possible",
+                f"{asset} is derived from data that {lower.name} seals, and {core.name} does not seal it",
+                409,
+                f"have the members of {core.name} add its data class to `sealed` in their policy",
             )
 
 

@@ -421,3 +421,17 @@ def test_many_small_vouchers_become_one(story):
 def test_earlier_editions_know_no_recognition(story):
     for body in (story.border.upper.policy, decode_body(collected(story))):
         assert [excess(body, edition) is not None for edition in Edition] == [True, True, True, False]
+
+
+def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story):
+    other, wanted = story.border.crossing(released(story.border.lower, NORTH))
+    story.border.carry(story.wanted, wanted)
+    upper = story.border.upper
+    groups = tuple(
+        ItemClass(f"{NORTH}/shared/regional", (Item(partition=name, generation=1),), crossings=(each,))
+        for name, each in (("mon", story.crossing), ("tue", other))
+    )
+    made = upper[NORTH].actuate(upper.decide(upper[NORTH].intent(groups=groups)).permit.record, 1)
+    bundle = export_bundle([made.id], upper[NORTH].holdings).encoded()
+    (said,) = verify_bundle(bundle, roots_of(upper), {ENGINE: Edition.FOURTH}).vouched
+    assert said.origins == (other.origin,)

@@ -7,7 +7,17 @@ import json
 
 import pytest
 
-from alliances import ADMITTED, IN_ALLIANCE, Alliance, Region, agree, real_studies, recognising
+from alliances import (
+    ADMITTED,
+    IN_ALLIANCE,
+    IN_REGION,
+    SMALL_GROUPS,
+    Alliance,
+    Region,
+    agree,
+    real_studies,
+    recognising,
+)
 from comity.node.client import NodeError
 from comity.node.client.forms import VerificationForm
 from command_line import comity
@@ -87,6 +97,9 @@ def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
     (word,) = north.members[1].records("north", "observation")[-1:]
     assert word.header.outcome == "observed"
     north.members[1].comity("audit", "--out", tmp_path / "of-the-region")
+    for member, is_told in zip(north.members, (False, True), strict=True):
+        said = member.says("uses", "north1.example/secret_released", "--made", "--coalition", "north")
+        assert ("cross into other coalitions" in said) == is_told
 
 
 def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(here):
@@ -152,9 +165,20 @@ def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(he
     north.agree(alliance.id)
     assert north.carrier.bridge.explain(north.carrier.form("regional", "secret_pool")).outcome == "execute"
     assert alliance.institute.records("alliance", "voucher", "recognised_epoch") == []
-    entry = recognising(here, north.carrier, "north", 'regional = "pooled"')
+    entry = recognising(here, north.carrier, "north", 'other = "pooled"')
     here.change("alliance", alliance.members, policy(IN_ALLIANCE, more=entry), ADMITTED)
-    assert "the class place" in causes(north.carrier.step("regional", "secret_pool"))["class_untranslated"]
+    said = causes(north.carrier.step("regional", "secret_pool"))["class_untranslated"]
+    assert said.endswith("translate: place, regional")
+
+
+def test_sealed_data_cross_only_into_a_coalition_that_seals_them(here):
+    north, alliance, _ = carried(here)
+    here.change("north", north.members, f'sealed = ["regional"]\n{IN_REGION}', SMALL_GROUPS)
+    form = north.carrier.form("regional", "secret_pool")
+    with pytest.raises(NodeError, match="north seals, and alliance does not seal it"):
+        north.carrier.bridge.submit_step(form)
+    here.change("alliance", alliance.members, f'sealed = ["pooled"]\n{alliance.text}', ADMITTED)
+    assert north.carrier.bridge.explain(form).outcome == "execute"
 
 
 def test_rules_above_judge_the_translated_classes_of_columns(here):

@@ -283,7 +283,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
 
             def marked(page: Page) -> str:
                 page.evaluate("location.hash = '#/why/plain/b'")
-                page.locator("li", has_text="its input was invalidated later").first.wait_for()
+                page.locator("li", has_text="its input was invalidated or tainted later").first.wait_for()
                 assert faults(page, PHONES[1:]) == []
                 return page.locator("main").inner_text()
 

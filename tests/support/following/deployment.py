@@ -29,7 +29,7 @@ from comity.dagster_bridge import govern
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
 from following.oracle import PEOPLE, Rules, person
-from following.policies import write_policy
+from following.policies import write_alliance, write_policy
 from houses import environment as without_settings
 from http_witness import http_witness
 from ports import free_ports
@@ -141,6 +141,25 @@ class Deployment:
         for code in ("project.py", "script.py"):
             shutil.copy(Path(__file__).with_name(code), self.place / "code")
         (self.place / "command.toml").write_text(INTENT)
+
+    def found_alliance(self):
+        """The clinic also joins a ministry, which recognises the study."""
+        site, within = self.place / "site-alliance", ("--coalition", "alliance")
+        site.mkdir()
+        self.comity("coalition", "roots", "--coalition", STUDY, "--out", site / "roots.toml")
+        write_alliance(site)
+        listen = ("--listen", f"127.0.0.1:{free_ports(1)[0]}")
+        comity("node", "init", "--member", "ministry.example", *listen, self.place / "ministry")
+        cards = ("--card", self.place / "clinic/card.toml", "--card", self.place / "ministry/card.toml")
+        files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+        self.comity("coalition", "new", "--name", "alliance", *cards, *files, "--out", site / "epoch.toml")
+        self.comity("coalition", "sign", site / "epoch.toml", "--yes", member="ministry")
+        self.comity("coalition", "join", site / "epoch.toml", member="ministry")
+        self._launch("ministry")
+        self.comity("coalition", "join", site / "epoch.toml")
+        self.comity("node", "status", *within, "--until", "all", "--within", 90)
+        terms = ("--subject", "automation/dagster", "--kind", "automation", "--class", "data-steward")
+        self.comity("credential", "issue", *terms, "--node-key", *within)
 
     def change(self, coalition, rules):
         site = self._site(coalition, rules)

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 from command_line import comity
-from following.deployment import OWN, STUDY, Deployment
+from following.deployment import OWN, STUDY, Deployment, Run
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
 from following.stores import WAYS, holding, rows_at, stored, strays
 from older_stores import sql
@@ -223,6 +223,31 @@ class Operations:
         at.comity("key", "unseal", self.place / "pooled", member="institute")
         oracle.expect(holding(self.place / "pooled", marker), "the marker is lost", "the partner's table")
         self.done["seal"] += 1
+
+    def carry(self):
+        """A sealed table with pseudonyms and a list crosses into an alliance, under the study's voucher."""
+        at, expect, within = self.at, self.oracle.expect, ("--coalition", "alliance")
+        at.found_alliance()
+        # A node that has just started casts no vote for some seconds.
+        runs = (at.script("up/carried", "out/files", 1_001) for _ in range(10))
+        run = next((each for each in runs if "no_quorum" not in each.said), Run(False, "no quorum"))
+        if not expect(run.success, "plain work fails", "a carried table", _why(run.said)):
+            return
+        bundle, roots = self.place / "carried.bundle", self.place / "alliance.toml"
+        at.comity("lineage", "export", "up/carried", *within, "--out", bundle)
+        at.comity("coalition", "roots", "--out", roots, member="ministry")
+        said = comity("verify", bundle, "--roots", roots, "--json").json
+        expect(
+            [each["name"] for each in said["vouched"]] == [STUDY], "a voucher is missing", "a bundle", said
+        )
+        held = b"".join(path.read_bytes() for path in (bundle, *(self.place / "ministry").glob("store*")))
+        expect(b"without_listed" in held, "an obligation is lost", "the alliance")
+        self.oracle.no_marker(held, Rules("rule", "name", listed=True), "the alliance")
+        names = [each for each in (b"out/files", b"/people") if each in held]
+        expect(not names, "a name is let out", "the alliance", names)
+        found = holding(self.place / "own", "sealedzq")
+        expect(not found, "a sealed value is on a disk", "a carried table", found)
+        self.done["carry"] += 1
 
     # Changing lists, rules and data
 

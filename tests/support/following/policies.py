@@ -26,7 +26,7 @@ def write_policy(folder, rules, *, own, number):
         classed = NAMED if rules.wildcard else CLASSED
         entries += [("*/people", "health", classed), ("*/seed", "health", classed), ("*/**", "internal", "")]
     else:
-        entries += [("*/pooled", "pooled", "")]
+        entries += [("*/pooled", "pooled", ""), ("*/up/*", "pooled", "")]
     assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
     purposes = "".join(f'[[purposes]]\nname = "{name}"\n' for name in ("research", f"other_{number}"))
     purposes += RELEASE * rules.each_version
@@ -73,4 +73,18 @@ def _forbid(name, action, condition, obliges=""):
     return (
         f'@id("{name}") @mode("restrict") @reason("personal"){obligation}\n'
         f'forbid(principal, action == Action::"{action}", resource) when {{ {condition} }};\n'
+    )
+
+
+def write_alliance(folder):
+    """Write the policy of an alliance that admits only what the study vouches for. The folder has the study's roots."""
+    classes = ", ".join(f'{name} = "{name}"' for name in ("outgoing", "identifier", "personal"))
+    (folder / "taxonomy.toml").write_text(TAXONOMY)
+    (folder / "policy.toml").write_text(
+        'rules = "policy.cedar"\nsealed = ["outgoing"]\n[[assets]]\npattern = "*/up/*"\ndata_class = "outgoing"\n'
+        f'[[purposes]]\nname = "research"\n[[recognises]]\nroots = "roots.toml"\nclasses = {{ {classes} }}\n'
+    )
+    (folder / "policy.cedar").write_text(
+        PERMITS + '@id("admitted") @mode("defer") @reason("not_admitted") @needs("voucher")\n'
+        'forbid(principal, action == Action::"materialize", resource) unless { context.input_vouched };\n'
     )

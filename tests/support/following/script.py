@@ -38,7 +38,7 @@ def make(place, name, source, batch):
             "table": comity.Table("out.{name}", lambda: duckdb.connect(place / "project.duckdb"))
         },
     }
-    output = comity.Asset(f"out/{name}", **options.get(name, {}))
+    output = comity.Asset(name if "/" in name else f"out/{name}", **options.get(name, {}))
     with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
         if name == "script_database":
             step.write(output.name, step.read(source, pl.LazyFrame).with_columns(batch=batch))
