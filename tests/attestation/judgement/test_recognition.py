@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
+from comity.attestation.judgement.recognition import accepted
 from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.protocol.editions import Edition, excess
@@ -125,6 +126,8 @@ def test_tier_and_weight_count_within_the_limit_and_only_with_a_voucher(limit, i
     # The carrier's own word on tier and weight changes nothing.
     raised = replace(crossed, state=replace(crossed.state, tier=3, weight=999_999))
     assert "seen_so" in codes(story.decided(raised))[1]
+    lowered = replace(crossed, state=replace(crossed.state, tier=0))
+    assert "crossing_altered" in codes(story.decided(lowered, run="lowered"))[1]
 
 
 def classed(story):
@@ -210,6 +213,16 @@ def test_a_voucher_is_for_one_coalition_and_one_carrier():
         elsewhere, voucher, epochs=(epoch.id,), statement=replace(body.statement, to=second.upper.genesis.id)
     )
     assert codes(elsewhere.decided()) == MISSING
+
+
+def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_count(story):
+    """An honest requester names neither. A copy would outlive the carrier's withdrawal."""
+    (voucher,) = story.border.carry(story.wanted)
+    copy, end = rewritten(story, voucher, by=BOARD), decode_body(voucher).not_after
+    held = story.border.upper[INSTITUTE].holdings
+    tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
+    counts = [accepted(held.get(each.id), held.governance(), held.get, t) is not None for each, t in tried]
+    assert counts == [True, False, False]
 
 
 FORGERIES = {
