@@ -181,7 +181,7 @@ def codes_in_code() -> Codes:
             found[family].add(code)
     found[CAUSES] |= codes_by_outcome()
     # Only rules name these needs.
-    found[NEEDS] |= {"fresh", "code_review"}
+    found[NEEDS] |= {"fresh", "code_review", "voucher"}
     # The bridge gives these codes of the node, too: if a lake table changes while it is loaded, or a kept file is gone.
     found[BRIDGE] -= {"content_changed", "copy_outdated"}
     # And it refuses to seal for the same reasons as the node.
