@@ -288,6 +288,14 @@ def mark(
     return tuple(said)
 
 
+def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
+    """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
+    found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
+    said = holdings.get_all(found.ids if found is not None else (), Observation)
+    marks = (r for r in said if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
+    return max(map(_cause_of, marks), default=Soundness.SOUND)
+
+
 def _cause_of(said: AnyRecord) -> Soundness:
     return Soundness.OUT_OF_DATE if says_out_of_date(said.body) else Soundness.WRONG
 

@@ -96,12 +96,12 @@ class Collection:
                     yield record
 
     def lack(self) -> Cause:
-        """Say whose words are missing, each with the code of its answer."""
+        """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
         absent = sorted(
             each for each in self.epoch.members.keys() - self.words.keys() if self.declined.get(each) != ""
         )
         members = ", ".join(f"{each} ({self.declined.get(each, 'silent')})" for each in absent)
-        said = {"coalition": self.epoch.body.coalition_name, "members": members[:255]}
+        said = {"coalition": self.epoch.body.coalition_name, "members": members}
         return Cause("voucher_votes_missing", parameters={**said, "quorum": self.epoch.quorum})
 
 

@@ -19,12 +19,13 @@ from comity.attestation.machines.aftermath import (
     Soundness,
     against,
     mark,
+    marked_for_inputs,
     out_of_date,
     soundness,
     take_back,
 )
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.crossed import crossed_into, key_of, rows_kept_from
+from comity.node.core.crossed import crossed_into, key_of, lost_origins, rows_kept_from
 from comity.node.core.heads import standing_heads
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
@@ -87,6 +88,11 @@ def _origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[
         yield from (
             (soundness(c.holdings, i, now), origin) for c in others for i in c.holdings.promoted_in(slot)
         )
+    if origins := lost_origins(core, made):
+        # Partners send the twins back. These name their inputs, but not the origin of each.
+        origin = origins.pop() if len(origins) == 1 else b""
+        for other, twin in core.coalitions.twins(core, made):
+            yield marked_for_inputs(other.holdings, twin, now), origin
 
 
 def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
@@ -105,6 +111,7 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
         core.holdings, version.id, now
     )
     for other, twin in core.coalitions.twins(core, version):
+        other.unsettled.add_made(twin.id)
         if _has_failed(core, version) and not _has_failed(other, twin):
             other.publish([_failure(other, twin, ELSEWHERE)])
         if is_old and not out_of_date(other.holdings, twin.id, now):

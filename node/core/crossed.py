@@ -41,14 +41,25 @@ def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
     return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
 
 
-def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
-    """The versions of other coalitions that a version of this organization is made from, each with its origin."""
+def _origins_of(core: BaseCore, made: VerifiedRecord[Actuation]) -> set[bytes]:
+    """The origins of the crossings into a version of this organization."""
     is_own = made.member == core.identity.member
     intent = core.holdings.get(made.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
-    origins = {crossing.origin for group in groups for crossing in group.crossings}
+    return {crossing.origin for group in groups for crossing in group.crossings}
+
+
+def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
+    """The versions of other coalitions that a version of this organization is made from, each with its origin."""
+    origins = _origins_of(core, made)
     for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():
         yield from ((origin, slot) for slot in slots if origin in origins)
+
+
+def lost_origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> set[bytes]:
+    """The origins of an own version from after the backup. A restored node does not know the versions behind them."""
+    origins = _origins_of(core, made)
+    return origins - crossed_by(core, made.body.intent).keys() if origins else origins
 
 
 def rows_kept_from(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:

@@ -48,6 +48,10 @@ class Unsettled:
         elif isinstance(record.body, Actuation) and record.header.outcome == "promoted":
             self._wrong[record.id] = self._made[record.id] = None
 
+    def add_made(self, version: bytes) -> None:
+        """Note that the inputs of a version have to be looked at."""
+        self._made[version] = None
+
     def add_used(self, version: bytes, *, wrong: int) -> None:
         """Note that the descendants of a version have to be looked at, unless that was done for the same reason.
 

@@ -87,7 +87,8 @@ def _mark(said: AnyRecord, of: str, of_kind: str) -> AuthorityMark:
 def _said_of_mark(said: AnyRecord, of: str, of_kind: str, since: int) -> str:
     by, at = short(said.id), date_of(said.header.at)
     if said.header.kind == "observation":
-        return f"its input {of} was invalidated or tainted (reported {at} in {by}); the version stays valid"
+        which = f"its input {of}" if of else "an input"
+        return f"{which} was invalidated or tainted (reported {at} in {by}); the version stays valid"
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
     stolen = f", its key counts as stolen since {date_of(since)}" if since else ""
     return f"{what} was withdrawn {at} by the {said.header.kind} {by}{stolen}; the version stays valid"

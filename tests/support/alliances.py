@@ -135,3 +135,25 @@ class Alliance:
     @property
     def inputs(self) -> list[str]:
         return [f"{each.carrier.name}/regional" for each in self.regions]
+
+
+def causes(answer):
+    return {each.code: each.in_words() for each in answer.causes}
+
+
+def lacks(member, output, *inputs):
+    """The causes of a step that is deferred, once the members have voted."""
+    answer = member.step(output, *inputs, wait_s=0.3)
+    return (
+        causes(answer) if answer.outcome in ("defer", "held") and "voucher_missing" in causes(answer) else {}
+    )
+
+
+def carried(here, size=2, **how):
+    """One region, whose carrier has made `regional` in an alliance."""
+    north = Region.founded(here, "north", size)
+    alliance = Alliance.founded(here, north, **how)
+    north.pool()
+    agreed = north.agree(alliance.id)
+    north.carrier.make("regional", "secret_pool")
+    return north, alliance, agreed

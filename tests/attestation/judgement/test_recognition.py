@@ -13,6 +13,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.judgement.recognition import accepted
 from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
 from comity.attestation.machines.held_vouchers import standing_vouchers
+from comity.node.messages.terms import cause_form
 from comity.protocol.editions import Edition, excess
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Crossing, Item, ItemClass
@@ -281,6 +282,16 @@ def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     assert collection.words == {}
     story.border.fill(collection, down=(EAST, WEST))
     assert collection.lack().parameters["members"] == f"{EAST} (answer_unreadable), {WEST} (silent)"
+
+
+def test_all_absent_members_of_a_large_region_are_named():
+    absent = [f"university-hospital-{number}.example" for number in range(8)]
+    region = World((NORTH, *absent), edition=Edition.FOURTH)
+    border = Border(region, above((NORTH, INSTITUTE), recognition_of(region)), NORTH)
+    _, wanted = border.crossing(region[NORTH].actuate(permit_of(region, region[NORTH].intent("plain/x"))))
+    (collection,) = border.carrier.plan(border.carrier.look([wanted], START), START)
+    said = cause_form(border.fill(collection, down=absent).lack()).in_words()
+    assert said.endswith(", ".join(f"{name} (silent)" for name in absent))
 
 
 @pytest.mark.parametrize("ballots", [False, True])

@@ -15,6 +15,9 @@ from alliances import (
     Alliance,
     Region,
     agree,
+    carried,
+    causes,
+    lacks,
     real_studies,
     recognising,
 )
@@ -22,28 +25,6 @@ from comity.node.client import NodeError
 from comity.node.client.forms import VerificationForm
 from command_line import comity
 from studies import BASE, backup, eventually, policy, restore
-
-
-def causes(answer):
-    return {each.code: each.in_words() for each in answer.causes}
-
-
-def lacks(member, output, *inputs):
-    """The causes of a step that is deferred, once the members have voted."""
-    answer = member.step(output, *inputs, wait_s=0.3)
-    return (
-        causes(answer) if answer.outcome in ("defer", "held") and "voucher_missing" in causes(answer) else {}
-    )
-
-
-def carried(here, size=2, **how):
-    """One region, whose carrier has made `regional` in an alliance."""
-    north = Region.founded(here, "north", size)
-    alliance = Alliance.founded(here, north, **how)
-    north.pool()
-    agreed = north.agree(alliance.id)
-    north.carrier.make("regional", "secret_pool")
-    return north, alliance, agreed
 
 
 @pytest.mark.slow

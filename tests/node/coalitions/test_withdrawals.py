@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from alliances import Alliance, Region
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.client.governance_forms import ReleaseForm
@@ -225,3 +226,17 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(
         with pytest.raises(NodeError, match="within_days") as raised:
             request()
         assert "comity coalition upgrade --coalition study" in raised.value.hint
+
+
+def test_a_withdrawal_at_a_clinic_reaches_the_alliance_above_its_region(here: Studies) -> None:
+    clinic, carrier = alone(here, rule()), here.member("carrier.example")
+    here.found("region", [carrier, clinic], policy({"*/released": "released"}))
+    alliance = Alliance.founded(here, region := Region("region", [carrier, clinic]))
+    region.agree(alliance.id)
+    record(clinic, "people", people="a")
+    record(clinic, "released")
+    record(carrier, "regional", RELEASED)
+    record(alliance.institute, "pooled", *alliance.inputs)
+    assert why_not(alliance.institute, "pooled") == []
+    record(clinic, "people", people="ab")
+    eventually(lambda: why_not(alliance.institute, "pooled") == ["out_of_date"])
