@@ -83,7 +83,10 @@ def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
 
     They cannot be weighed until the taxonomy and policies of the epoch and the intent of the version have arrived.
     """
-    found = weighed(holdings, made, now)
+    return _findings(weighed(holdings, made, now), made)
+
+
+def _findings(found: Adverse | None, made: Made) -> SpokenAgainst | None:
     if found is None:
         return None
     codes = {finding.cause.code for finding in found.against.get(made.id, ())}
@@ -246,11 +249,18 @@ def _is_as_strict(one: Obligation, other: Obligation) -> bool:
 
 
 def mark(
-    holdings: Holdings, author: Author, made: Made, now: int, origins: Iterable[tuple[Soundness, bytes]] = ()
+    holdings: Holdings,
+    author: Author,
+    made: Made,
+    now: int,
+    origins: Iterable[tuple[Soundness, bytes]] = (),
+    *,
+    knows_origins: bool = True,
 ) -> tuple[SignedRecord, ...]:
     """Mark a version because of its inputs, or take this node's marks back.
 
-    An organization marks versions that it made or owns in part.
+    An organization marks versions that it made or owns in part. Their intents may have been pruned: a result in
+    another coalition can still descend from them.
 
     - If an input was found wrong and no member's mark counts yet, the node writes a mark.
     - If an input is out of date and the version is not yet, the node writes a mark with that cause.
@@ -259,6 +269,7 @@ def mark(
 
     Args:
         origins: the origins of the crossings into the version, with what the writer knows of the data behind them.
+        knows_origins: whether the writer holds all versions behind the crossings.
     """
     state = made.header.governance
     if made.header.outcome != "promoted" or state is None:
@@ -270,11 +281,13 @@ def mark(
     inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
     worst, wrong = max(inputs, key=lambda each: each[0], default=(Soundness.SOUND, b""))
     ended = [each for each in own if _cause_of(each) > worst]
-    if ended and (len(marks) >= MARKS_MAX or any(holdings.get(i) is None for i in made.body.inputs)):
+    may_end = knows_origins and len(marks) < MARKS_MAX
+    if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
         return ()
     back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
     said = [author.write("revocation", back, now, subject=(each.id,)) for each in ended]
-    if worst and worst not in map(_cause_of, own) and (found := against(holdings, made, now)) is not None:
+    is_new = worst and worst not in map(_cause_of, own)
+    if is_new and (found := _findings(_weighed(holdings, made, made, now), made)) is not None:
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
             {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
@@ -290,7 +303,7 @@ def mark(
 
 def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
-    found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
+    found, inputs = _weighed(holdings, made, made, now), set(map(short, made.body.inputs))
     said = holdings.get_all(found.ids if found is not None else (), Observation)
     marks = (r for r in said if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
     return max(map(_cause_of, marks), default=Soundness.SOUND)
@@ -310,14 +323,14 @@ def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:
 
 
 def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
-    """Whether versions that were made from this version are to be marked now."""
+    """Whether versions that were made from this version are to be marked now. Its intent may have been pruned."""
     # Most inputs have no adverse records, and need not be read again for this.
     if not holdings.adverse_about({made}):
         return False
     record = holdings.get(made, Actuation)
     if record is None:
         return False
-    found = against(holdings, record, now)
+    found = _findings(_weighed(holdings, record, record, now), record)
     return found is not None and found.reaches_on
 
 

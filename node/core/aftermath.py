@@ -25,7 +25,7 @@ from comity.attestation.machines.aftermath import (
     take_back,
 )
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.crossed import crossed_into, key_of, lost_origins, rows_kept_from
+from comity.node.core.crossed import crossed_into, key_of, lost_origin, rows_kept_from
 from comity.node.core.heads import standing_heads
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
@@ -67,7 +67,8 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
         unsettled.add_used(version.id, wrong=soundness(holdings, version.id, now))
         pass_on(core, version)
     for version in made:
-        for each in mark(holdings, author, version, now, _origins(core, version)):
+        knows = not holdings.adverse_about({version.id}) or _knows_origins(core, version)
+        for each in mark(holdings, author, version, now, _origins(core, version), knows_origins=knows):
             if each.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:
@@ -88,11 +89,16 @@ def _origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[
         yield from (
             (soundness(c.holdings, i, now), origin) for c in others for i in c.holdings.promoted_in(slot)
         )
-    if origins := lost_origins(core, made):
-        # Partners send the twins back. These name their inputs, but not the origin of each.
-        origin = origins.pop() if len(origins) == 1 else b""
+    if (lost := lost_origin(core, made)) is not None:
+        # The twins still name these versions as their inputs.
         for other, twin in core.coalitions.twins(core, made):
-            yield marked_for_inputs(other.holdings, twin, now), origin
+            yield marked_for_inputs(other.holdings, twin, now), lost
+
+
+def _knows_origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> bool:
+    """Whether the node can look at all versions that have crossed into a version. Their coalition may be out."""
+    held = (core.coalitions.versions_in(slot) for _, slot in crossed_into(core, made))
+    return lost_origin(core, made) is None and all(held)
 
 
 def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:

@@ -56,10 +56,17 @@ def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tu
         yield from ((origin, slot) for slot in slots if origin in origins)
 
 
-def lost_origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> set[bytes]:
-    """The origins of an own version from after the backup. A restored node does not know the versions behind them."""
+def lost_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+    """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
+
+    It is empty if there are several, or if the intent is gone.
+    """
+    if made.member == core.identity.member and core.holdings.get(made.body.intent) is None:
+        return b""
     origins = _origins_of(core, made)
-    return origins - crossed_by(core, made.body.intent).keys() if origins else origins
+    if not origins or crossed_by(core, made.body.intent):
+        return None
+    return origins.pop() if len(origins) == 1 else b""
 
 
 def rows_kept_from(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:

@@ -32,6 +32,7 @@ from comity.node.client import (
     StepForm,
 )
 from comity.node.home.home import Home
+from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.run import HomeContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.identifiers import sha256
@@ -290,6 +291,19 @@ def backup(member: Member) -> Path:
     file = member.home.with_name("backup")
     member.comity("node", "backup", file, "--force")
     return file
+
+
+def prune(here: Studies, member: Member) -> None:
+    """Remove all decisions that a node no longer needs, however young they are."""
+    member.stop()
+    removed = 0
+    for each in Home(member.home).coalitions():
+        with open_store(each.store) as store:
+            planned = plan(store, EarlierClock().now() + 60)
+            carry_out(store, planned, lambda _: None)
+            removed += planned.decisions
+    assert removed
+    here.start(member)
 
 
 def restore(here: Studies, member: Member, file: Path) -> dict:

@@ -31,6 +31,7 @@ from studies import (
     eventually,
     on,
     policy,
+    prune,
     restore,
     studies,
 )
@@ -228,15 +229,32 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(
         assert "comity coalition upgrade --coalition study" in raised.value.hint
 
 
-def test_a_withdrawal_at_a_clinic_reaches_the_alliance_above_its_region(here: Studies) -> None:
-    clinic, carrier = alone(here, rule()), here.member("carrier.example")
-    here.found("region", [carrier, clinic], policy({"*/released": "released"}))
+@pytest.mark.slow
+@pytest.mark.parametrize("is_pruned_first", [False, True])
+def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
+    here: Studies, *, is_pruned_first: bool
+) -> None:
+    """The region cannot know that a result above still descends from its old versions."""
+    clinic, carrier = alone(here, rule(asset="cohort")), here.member("carrier.example")
+    here.found("region", [carrier, clinic], policy({"*/released": "released", "*/pool": "released"}))
     alliance = Alliance.founded(here, region := Region("region", [carrier, clinic]))
+    institute = alliance.institute
     region.agree(alliance.id)
     record(clinic, "people", people="a")
-    record(clinic, "released")
-    record(carrier, "regional", RELEASED)
-    record(alliance.institute, "pooled", *alliance.inputs)
-    assert why_not(alliance.institute, "pooled") == []
+    for is_first in (True, False, False):
+        record(clinic, "cohort")
+        record(clinic, "released", "cohort")
+        record(carrier, "pool", RELEASED)
+        record(carrier, "regional", "pool")
+        if is_first:
+            record(institute, "pooled", *alliance.inputs)
+    for each in (clinic, carrier) * is_pruned_first:
+        prune(here, each)
+    assert why_not(institute, "pooled") == []
     record(clinic, "people", people="ab")
-    eventually(lambda: why_not(alliance.institute, "pooled") == ["out_of_date"])
+    eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
+    for each in (clinic, carrier):
+        here.restart(each) if is_pruned_first else prune(here, each)
+        here.until_all(each, "region")
+    for each, name in ((clinic, "home"), (clinic, "region"), (carrier, "region"), (carrier, "alliance")):
+        assert not any(b"inputs_stand_again" in said.encoded() for said in each.records(name, "revocation"))
