@@ -16,6 +16,7 @@ import structlog
 import trio
 
 from comity.attestation.machines.carrying import Carrier, Collection, Looked
+from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import AskAgain
 from comity.node.core.answering import answer_peer
@@ -68,6 +69,10 @@ class _Border:
     """By intent and asset: the partitions of one step share their crossings."""
     _place: int = 0
     _logged: deque[str] = field(default_factory=lambda: deque[str](maxlen=LACKS_KEPT_MAX))
+    _vouchers: int = -1
+    """The number of vouchers that had arrived when `_doubted` was found."""
+    _doubted: frozenset[bytes] = frozenset()
+    _connected: frozenset[str] = frozenset()
     _seen: object = None
     _due: float = 0.0
     _pause: float = 0.0
@@ -82,10 +87,16 @@ class _Border:
         if is_called:
             await self._round([])
         upper, lower = self.upper.core, self.lower.core
+        if self._vouchers != (count := upper.carried.arrived["voucher"]):
+            self._vouchers, self._doubted = count, await self.upper.call(self._from_before_restore)
+        if self._connected != (connected := self.lower.connected()):
+            self._connected = connected
+            if self._pause:
+                # A member that is back may say that it is starting. It is asked again soon.
+                self._pause = self._due = 0.0
         seen = (
-            (upper.holdings.epoch.id, upper.carried.arrived["transition"]),
+            (upper.holdings.epoch.id, upper.carried.arrived["transition"], self._doubted),
             (lower.holdings.epoch.id, lower.carried.arrived.total()),
-            self.lower.connected() if self._pause else None,
         )
         if seen != self._seen or trio.current_time() >= self._due:
             self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
@@ -94,7 +105,14 @@ class _Border:
             crossings: list[ToVouch] = []
             for at in range(0, len(self._made), AT_ONCE):
                 crossings += await self.upper.call(self._still_wanted, self._made[at : at + AT_ONCE])
-            await self._round(crossings)
+            await self._round(crossings, self._doubted)
+
+    def _from_before_restore(self) -> frozenset[bytes]:
+        """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
+        core, restores = self.upper.core, self.upper.core.restored.read()
+        own = standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
+        here = (each.record for each in own if each.recognition.coalition == self.lower.core.coalition)
+        return frozenset(each.id for each in here if not restores[-1].predates(each.record))
 
     def _read_made(self) -> bool:
         """Read some more of the own versions that have crossings. Returns whether there were any."""
@@ -136,7 +154,7 @@ class _Border:
         )
         return [each for some in found for each in some]
 
-    async def _round(self, made: Sequence[ToVouch]) -> None:
+    async def _round(self, made: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
         under_way = await upper.call(self._under_way)
@@ -147,7 +165,7 @@ class _Border:
                 partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
             )
         is_whole = True
-        for collection in await upper.call(self._planned, looked):
+        for collection in await upper.call(self._planned, looked, doubted):
             await self._collect(collection)
             await upper.call(self._publish, collection)
             is_whole &= collection.is_complete
@@ -157,12 +175,12 @@ class _Border:
         elif made:
             self._pause = 0.0
 
-    def _planned(self, looked: dict[bytes, Looked]) -> list[Collection]:
+    def _planned(self, looked: dict[bytes, Looked], doubted: frozenset[bytes]) -> list[Collection]:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, each in looked.items():
             if each.objection is not None:
                 self._note([entry], each.objection)
-        if taken_back := carrier.to_take_back(looked, now):
+        if taken_back := carrier.to_take_back(looked, now, doubted):
             log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
         if said := [*carrier.newer_epochs(now), *taken_back]:
             core.publish(said)

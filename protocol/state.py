@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import product
 from typing import Final, TypeAlias
 
 from comity.protocol.kinds import kinds_with
@@ -26,6 +27,16 @@ _Voice: TypeAlias = tuple[int, bytes]
 """The rank of a key and its id."""
 ORGANIZATION: Final = b""
 """Stands for all keys that are an organization's own."""
+NODES: Final = b"nodes"
+"""Stands for all keys of an organization's nodes."""
+
+
+def signed_as(record: AnyRecord) -> tuple[_Signer, ...]:
+    """The signer of a revocation or suspension: its key, and the group of keys that it belongs to."""
+    if record.role == "organization":
+        return ((record.member, ORGANIZATION),)
+    own = (record.member, record.header.key)
+    return (own, (record.member, NODES)) if record.role == "node" else (own,)
 
 
 def _keep_first(ids: list[bytes], record_id: bytes) -> None:
@@ -81,10 +92,8 @@ class State:
         self._by_id[record.id] = record
         header = record.header
         if header.kind in TAKING_BACK:
-            own = record.role == "organization"
-            signer = (record.member, ORGANIZATION if own else header.key)
-            for subject in header.subject:
-                if own:
+            for subject, signer in product(header.subject, signed_as(record)):
+                if record.role == "organization":
                     self._organizations.setdefault(subject, set()).add(signer)
                 by_signer = self._taken_back.setdefault(subject, {})
                 _keep_first(by_signer.setdefault(signer, []), record.id)
@@ -156,7 +165,7 @@ class State:
 
         Args:
             may_take_back: gives the keys that may take a subject back: each a member with the id of one key, or with
-                `ORGANIZATION` for all of the member's own keys. Without it, every organization's own keys may.
+                `ORGANIZATION` or `NODES` for a group of keys. Without it, every organization's own keys may.
         """
         found: set[bytes] = set()
         subjects = tuple(subjects)

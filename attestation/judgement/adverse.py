@@ -36,7 +36,7 @@ from comity.protocol.governance import Credential, OwnerPolicy, Suspension
 from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.outcome import Parameter
-from comity.protocol.state import ORGANIZATION, TAKING_BACK, number_key
+from comity.protocol.state import NODES, ORGANIZATION, TAKING_BACK, number_key, signed_as
 from comity.protocol.tickets import is_second_run, ticket_named
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 from comity.protocol.vouchers import RecognisedEpoch, Voucher
@@ -442,12 +442,13 @@ def _strike_below(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None
 def may_take_back(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
     """The keys that may take a record back, as pairs of member and key id.
 
-    `ORGANIZATION` stands for the organization's own key.
+    `ORGANIZATION` stands for the organization's own key, and `NODES` for the keys of its nodes.
 
     Args:
         links: records by id, among them the target's chain.
     """
-    keys = {ORGANIZATION, target.header.key}
+    # A carrier must be able to withdraw a voucher after its node has got a new key.
+    keys = {ORGANIZATION, NODES if isinstance(target.body, Voucher) else target.header.key}
     above = target.authority
     while above is not None and (link := links.get(above)) is not None:
         if isinstance(link.body, Credential):
@@ -473,5 +474,4 @@ def takes_back(
         return False
     if target.id not in record.header.subject or record.member != target.member:
         return False
-    signer = ORGANIZATION if record.role == "organization" else record.header.key
-    return (record.member, signer) in may_take_back(target, everything)
+    return not may_take_back(target, everything).isdisjoint(signed_as(record))

@@ -8,7 +8,7 @@ Spec: docs/spec/recognition.md section 5.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -157,13 +157,22 @@ class Carrier:
         share = ONWARD_MAX // MEMBERS_MAX
         return {each for member in self.upper.epoch.members for each in by_member.get(member, [])[:share]}
 
-    def to_take_back(self, looked: Mapping[bytes, Looked], now: int) -> list[SignedRecord]:
-        """Revoke the own vouchers that say more than the checks have found."""
+    def to_take_back(
+        self, looked: Mapping[bytes, Looked], now: int, doubted: Container[bytes] = ()
+    ) -> list[SignedRecord]:
+        """Revoke the own vouchers that say more than the checks have found.
+
+        Args:
+            doubted: vouchers that are also revoked if one of their entries was not checked.
+        """
         body, said = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
         for voucher in standing_vouchers(self.upper, self.author.member, now):
             statement = voucher.record.body.statement
             found = (looked[entry] for entry in statement.entries if entry in looked)
-            if any(each.objection or not each.onward.issuperset(statement.onward) for each in found):
+            is_lost = voucher.record.id in doubted and not looked.keys() >= set(statement.entries)
+            if is_lost or any(
+                each.objection or not each.onward.issuperset(statement.onward) for each in found
+            ):
                 said.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
         return said
 

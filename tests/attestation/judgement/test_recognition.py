@@ -18,6 +18,7 @@ from comity.protocol.editions import Edition, excess
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Crossing, Item, ItemClass
 from comity.protocol.frames import RecordsFrame
+from comity.protocol.governance import Revocation
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.records import decode_body
 from comity.protocol.vouchers import Destination, RecognisedEpoch, ToVouch, origin_of, stand_in
@@ -224,6 +225,15 @@ def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_cou
     tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
     counts = [accepted(held.get(each.id), held.governance(), held.get, t) is not None for each, t in tried]
     assert counts == [True, False, False]
+
+
+def test_only_the_carrier_revokes_its_voucher(story):
+    (voucher,), upper = story.border.carry(story.wanted), story.border.upper
+    for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
+        upper.tell(
+            upper[member].node.write("revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,))
+        )
+        assert story.decided(run=member).standing == standing
 
 
 FORGERIES = {
