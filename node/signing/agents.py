@@ -118,7 +118,7 @@ class Owner:
         signed: list[SignedRecord] = []
         for row, old in zip(rows, before, strict=True):
             same = msgspec.structs.replace(credential_body(old), salt=NO_SALT, previous=old.id)
-            body = _narrowed(row, same, wish, self.hand.domains(), partial(self._may_know, row))
+            body = _narrowed(row, same, wish, self._hand(row).domains_told(), partial(self._may_know, row))
             if body is None:
                 signed.append(revocation_of(self._author(row), old, "narrowed"))
                 continue

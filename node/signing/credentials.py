@@ -110,7 +110,7 @@ def issued(
         author.member,
         [whole(each, of_everybody=True) for each in wish.reads],
         makes,
-        domains or [author.member],
+        (hand.within(author.coalition).domains_told() if wish.reads else ()) or [author.member],
     )
     body = _body(author.member, wish, assets, _subject_key(hand, wish), above)
     previous = _previous(hand, wish)

@@ -172,6 +172,13 @@ class Hand:
         members = [member for epoch in epochs for member in epoch_of(epoch).members]
         return frozenset(domain for member in members for domain in member.namespaces)
 
+    def domains_told(self) -> frozenset[str]:
+        """The domains that a wildcard stands for in a record. Partners learn no members of other coalitions by it."""
+        from comity.node.coalition.reach_notes import reach_of
+
+        is_shared = self.home.has_several and len(self.coalition().in_force) > 1
+        return reach_of(self.home).domains if is_shared else self.domains()
+
     def organization(self, key: KeyName | None, coalition: bytes | None) -> Author:
         """Return the author that signs for the organization with its own key.
 
