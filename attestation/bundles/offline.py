@@ -196,7 +196,11 @@ def _vouched(
 ) -> list[tuple[bytes, Vouching]]:
     """The vouchers under which data crossed into some versions, each with the id of the version's intent."""
     found: list[tuple[bytes, Vouching]] = []
-    governance_at = cache(lambda epoch: holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH)))
+
+    @cache
+    def governance_at(epoch: bytes) -> Governance | None:
+        return holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH))
+
     filled: dict[tuple[bytes, str], dict[int, ItemClass]] = {}
     for version in made:
         if (item := read_version(version.body, held.get)) is not None and item.group.crossings:

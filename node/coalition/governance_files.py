@@ -251,7 +251,8 @@ class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         roots: The path of its roots file, relative to this file. `comity coalition roots` writes it.
         classes: Your name for each of its data classes and column classes, as in `{ regional = "shared" }`. Data with
             another class are refused.
-        tier: The highest trust tier that rules see for its data.
+        tier: The highest trust tier that rules see for its data in the carrier's step. The default is 0. Later steps
+            see the tier of the carrier's step, as with any input.
         until: The day on which the recognition ends, at 00:00 UTC. By default it lasts until you remove the entry.
     """
 

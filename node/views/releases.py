@@ -120,7 +120,7 @@ def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRe
             "at": made.header.at,
             "run": asked.body.run.run,
             "step": asked.body.run.step,
-            "message": f"{asset} is written, and partners get no copy of it: {reasons}",
+            "message": f"{asset} is written, and some or all partners get no copy of it: {reasons}",
             "codes": sorted({term.code for term in lacks}),
         }
     ]

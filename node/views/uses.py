@@ -46,6 +46,9 @@ if TYPE_CHECKING:
         ResultLook,
     )
 
+_OF_OTHERS: Final = (
+    "Copies of other members' versions may be missing in this list. Their writers know all of them."
+)
 LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
 PORTION: Final = 1_000
@@ -405,6 +408,7 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
             *_beyond(rows.values()),
             *_let_cross(core),
             *[NOT_REACHED] * bool(old),
+            *[_OF_OTHERS] * any(each["member"] != core.identity.member for each in old.values()),
         ],
     }
 

@@ -286,7 +286,13 @@ class Step:
             place.write(self._course, place.table_of(table))
         self._written[id(place)] = place
 
-    def _named(self, places: Sequence[Place], option: str, asset: str, partition: str | None) -> list[Place]:
+    def _named(
+        self, places: Sequence[Place], option: str, asset: object, partition: str | None
+    ) -> list[Place]:
+        if not isinstance(asset, str):
+            raise ConfigError(
+                f"read() and write() take the name of an asset as a string, and got {type(asset).__name__}"
+            )
         if not self._is_open:
             raise ConfigError(f"the block of step {self._course.name} has ended: read and write inside of it")
         named = [p for p in places if p.asset.name == asset and partition in (None, p.asset.partition)]

@@ -403,4 +403,6 @@ def list_revocations(at: Lister) -> None:
 def _named(target: RevokedRecord) -> str:
     """Return the holder of a revoked record, or its id."""
     name = target["subject"] or short(target["record"])
+    if not target["kind"]:
+        return f"{name} (not held here)"
     return name if target["counts"] else f"{name} (without effect)"

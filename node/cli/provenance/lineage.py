@@ -264,7 +264,8 @@ def export(
 
     The bundle has every record that the asset depends on, and nothing else. The node fetches missing records from
     partners. Send the bundle on its own, and send the roots file through a different channel. If the asset has several
-    partitions, name one.
+    partitions, name one. A bundle proves how a version was made. It does not show that the version was invalidated,
+    tainted or put out of date later: `comity why` and audit reports do.
 
     Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
     files that your organization wrote, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.

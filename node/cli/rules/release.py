@@ -90,7 +90,7 @@ def approve(
         str,
         option(
             "MEMBER",
-            "The member that may get copies, or '*' for every member. A waiting version has its own.",
+            "The member that may get copies, or '*' for every recipient that policy allows. A waiting version has its own.",
         ),
     ] = "",
     key: KeyOption = None,
@@ -137,12 +137,17 @@ def _agree_to_all(
     at: Signer, hand: Hand, author: Author, credential: str, whole: str, to: str, days: int, out: Path | None
 ) -> None:
     from comity.attestation.machines.releasing import agreement
+    from comity.node.coalition.view import policies_of
     from comity.node.signing.hand import now
 
-    members = sorted(hand.coalition().in_force)
-    if to not in (*members, "*"):
+    file = hand.coalition()
+    members, policies = sorted(file.in_force), policies_of(file, file.epochs[-1]).values()
+    # A release can name the member of another coalition, into which the data cross.
+    named = (name for policy in policies for release in policy.releases for name in release.recipients)
+    if to not in (*members, *named, "*"):
         raise ConfigError(
-            f"--to {to or 'is missing'}: the members are {', '.join(members)}; or write '*' for all of them"
+            f"--to {to or 'is missing'}: the members are {', '.join(members)}; or write '*' for all of them."
+            " It also stands for members of other coalitions that `[[releases]]` allows"
         )
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
     before = _answer(hand, whole, to).causes if out is None else []
@@ -159,6 +164,10 @@ def _agree_to_all(
         else:
             console.print(
                 f"{author.member} agrees that {who} gets copies of {whole}. Record {signed.id.hex()}"
+            )
+        if to == "*" and not problem:
+            console.print(
+                "  If the data cross into another coalition, that includes the members there that policy allows."
             )
         for each in lacking:
             console.print(f"  still missing: {each.message}")

@@ -339,21 +339,25 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
     if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
         require_periods_known(core)
     outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
+    lacking, now = list[str](), core.clock.now()
     for owner in sorted(outside) if not core.is_alone else ():
-        now = core.clock.now()
         if stands_for(owner):
             _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
         elif not any(
             lets_cross(each.holdings, owner, core.coalition, asset, purpose, now) for each in core.coalitions
         ):
-            seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
-            raise Refused(
-                "crossing_not_agreed",
-                f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}",
-                409,
-                f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
-                f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
-            )
+            lacking.append(owner)
+    if lacking:
+        owner, *others = lacking
+        seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
+        raise Refused(
+            "crossing_not_agreed",
+            f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}"
+            + f". The same holds for {', '.join(others)}" * bool(others),
+            409,
+            f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
+            f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+        )
 
 
 def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:

@@ -8,7 +8,7 @@ Spec: docs/spec/crossing.md section 1.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
@@ -55,11 +55,22 @@ class Version:
             if not own and any(stands_for(owner, core.coalition) for core in states):
                 # The record in that coalition names the owners themselves.
                 continue
+            if not own and _is_behind_stand_in(owner, states):
+                continue
             if not own:
                 found[owner] = [core for core in states if not core.is_alone]
             elif owning := [core for core in own if owner in states[core].owners]:
                 found[owner] = [_successor(core, owner) for core in owning]
         return found
+
+
+def _is_behind_stand_in(owner: str, states: Mapping[Core, GovernanceState]) -> bool:
+    """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
+    shared = {each for core, state in states.items() if not core.is_alone for each in state.owners}
+    regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
+    return owner not in shared and any(
+        stands_for(each, core.coalition) for core in regions for each in shared
+    )
 
 
 def _others(core: Core, state: GovernanceState) -> Iterator[str]:
@@ -145,12 +156,13 @@ def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
         _require_present(covered, present, "covers the step")
         return step
     _require_not_dismissed(covered)
-    heard_for = {asset: _heard(step.versions(asset)) for asset in inputs}
+    above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
+    heard_for = {asset: _heard(step.versions(asset), above) for asset in inputs}
     heard: dict[str, set[Core]] = {}
     deciders: dict[str, set[Core]] = {}
     for asset, output in step.outputs.items():
-        above = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
-        heard[asset] = set[Core]().union(*above)
+        before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
+        heard[asset] = set[Core]().union(*before)
         _require_present(heard[asset], present, f"has members that own data which {asset} is derived from")
         deciders[asset] = heard[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
@@ -205,15 +217,23 @@ def _covering(cores: Iterable[Core], asset: str, output: Output) -> set[Core]:
     }
 
 
-def _heard(versions: Iterable[Version]) -> set[Core]:
-    """The coalitions in which the other owners of some versions are heard."""
+def _heard(versions: Iterable[Version], above: Sequence[Core]) -> set[Core]:
+    """The coalitions in which the other owners of some versions are heard.
+
+    Args:
+        above: the coalitions that govern all outputs. In these, a carrier reads its vouched versions like any other
+            member. Otherwise it could pool them only if the data of all regions crossed into its own.
+    """
     heard: set[Core] = set()
     for version in versions:
+        vouched = [
+            o for core, it in version.states().items() if it.vouched and core in above for o in it.owners
+        ]
         for owner, seats in version.seats().items():
             if not seats:
                 said = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
                 raise Refused("owner_departed", said, 409, "join the coalition again that the data came from")
-            heard.update(seats)
+            heard.update(core for core in seats if not any(stands_for(o, core.coalition) for o in vouched))
     return heard
 
 

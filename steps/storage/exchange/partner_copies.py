@@ -338,7 +338,7 @@ def tell_not_copied(
     if not causes:
         return "", []
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{form.assets[0]} is materialized, and partners get no copy of it: {reasons}"
+    message = f"{form.assets[0]} is materialized, and some or all partners get no copy of it: {reasons}"
     with contextlib.suppress(NodeError):
         client.refused(replace(form, message=message, codes=sorted({cause.code for cause in causes})))
     return message, causes

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from alliances import IN_REGION, SMALL_GROUPS, agree, carried, lacks, recognising
+from alliances import ADMITTED, IN_REGION, SMALL_GROUPS, Alliance, Region, agree, carried, lacks, recognising
 from comity.node import carrying
+from comity.node.client import NodeError, ReleaseForm
 from comity.node.client.forms import VerificationForm
 from comity.node.clock import HOUR_S, SystemClock
-from comity.node.home.home import Home
-from comity.node.maintenance.pruning import carry_out, open_store, plan
+from command_line import comity
 from houses import EarlierClock
-from studies import backup, eventually, restore
+from studies import backup, eventually, policy, prune, restore
 
 pytestmark = pytest.mark.slow
 
@@ -24,18 +24,6 @@ def after_hours(monkeypatch):
     return lambda hours: monkeypatch.setattr(
         EarlierClock, "seconds", lambda self: SystemClock.seconds(self) + hours * HOUR_S
     )
-
-
-def prune(here, member):
-    member.stop()
-    removed = 0
-    for each in Home(member.home).coalitions():
-        with open_store(each.store) as store:
-            planned = plan(store, SystemClock().now() + 60)
-            carry_out(store, planned, lambda _: None)
-            removed += planned.decisions
-    assert removed
-    here.start(member)
 
 
 def test_a_pruned_carrier_renews_in_time_and_its_voucher_ends_without_a_quorum(after_hours, here):
@@ -56,7 +44,7 @@ def test_a_pruned_carrier_renews_in_time_and_its_voucher_ends_without_a_quorum(a
 
 
 @pytest.mark.parametrize("source", ["secret_pool", "north1.example/secret_released"])
-def test_a_restored_carrier_marks_what_it_has_carried_since_the_backup(here, source):
+def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_backup(here, source):
     north, alliance, _ = carried(here)
     institute, file = alliance.institute, backup(north.carrier)
     north.pool()
@@ -65,6 +53,7 @@ def test_a_restored_carrier_marks_what_it_has_carried_since_the_backup(here, sou
     restore(here, north.carrier, file)
     for name, count in (("north", 5), ("alliance", 2)):
         eventually(lambda name=name, count=count: len(north.carrier.records(name, "actuation")) >= count)
+    eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
     assert not institute.version("pooled")["marks"]
     north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
@@ -106,3 +95,68 @@ def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
     north.members[1].comity("coalition", "sign", file)
     north.carrier.comity("coalition", "join", file)
     eventually(lambda: lacks(newcomer, "pooled", *alliance.inputs))
+
+
+def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
+    north, alliance, (agreed,) = carried(here)
+    north.carrier.comity("key", "renew")
+    here.restart(north.carrier)
+    alliance.institute.make("pooled", *alliance.inputs)
+    north.members[1].comity("transition", "withdraw", agreed)
+    eventually(lambda: lacks(alliance.institute, "pooled", *alliance.inputs))
+
+
+def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_result_on(here):
+    north, south = Region.founded(here, "north", 2), Region.founded(here, "south", 2)
+    alliance, carrier, ministry = (
+        Alliance.founded(here, north, south),
+        north.carrier,
+        here.member("ministry.example"),
+    )
+    here.found("home", [carrier], policy({"*/**": "pooled"}))
+    text = policy({"*/national": "pooled"}, more=recognising(here, carrier, "alliance"))
+    nation = here.found("nation", [carrier, ministry], text, ADMITTED)
+    agree(south.carrier, "alliance", nation, "*/national")
+    for region in (north, south):
+        region.pool()
+        region.agree(alliance.id)
+        region.agree(nation, "*/national")
+        region.carrier.make("regional", "secret_pool")
+    carrier.make("pooled", *alliance.inputs)
+    assert len(carrier.version("pooled", "alliance")["vouched"]) == 2
+    eventually(lambda: carrier.bridge.explain(carrier.form("national", "pooled")).outcome == "execute")
+    carrier.make("national", "pooled")
+
+    comity("key", "new", key := here.place / "agent")
+    agent = (
+        "--subject",
+        "agent/a",
+        "--kind",
+        "agent",
+        "--public",
+        f"{key}.pub.json",
+        "--class",
+        "data-steward",
+    )
+    carrier.comity("credential", "issue", *agent, "--read", "*/regional", "--coalition", "north")
+    in_north = b"".join(each.encoded() for each in carrier.records("north"))
+    assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
+    assert not any(b"north1" in each.encoded() for each in carrier.records("nation"))
+    north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
+    eventually(lambda: carrier.version("national", "nation")["marks"])
+
+
+def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
+    north = Region.founded(here, "north")
+    release = '[[releases]]\ndata_class = "regional"\nrecipients = ["institute.example"]\n'
+    here.change("north", north.members, IN_REGION + release)
+    alliance = Alliance.founded(here, north)
+    north.pool()
+    with pytest.raises(NodeError, match=r"north1\.example, which has not .* holds for north2\.example"):
+        north.carrier.step("regional", "secret_pool")
+    north.agree(alliance.id)
+    copy = ReleaseForm(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
+    for owner in north.members[1:]:
+        assert not north.carrier.bridge.releasable(copy).allowed
+        owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
+    eventually(lambda: north.carrier.bridge.releasable(copy).allowed)

@@ -84,7 +84,7 @@ def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, capl
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
     for _ in range(2):
         assert copy("patients", "released", **here).versions[0].columns_withheld == ("name",)
-    assert caplog.text.count("In production, steps wait for it") == 1
+    assert caplog.text.count("leaves out the rules that need a code review") == 1
 
 
 def test_a_tampered_result_is_not_unpickled(project, here):
