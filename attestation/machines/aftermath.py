@@ -81,12 +81,9 @@ class SpokenAgainst:
 def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
     """The findings against a version that count now; None if they cannot be weighed yet.
 
-    They cannot be weighed until the taxonomy and policies of the epoch and the intent of the version have arrived.
+    They cannot be weighed until the taxonomy and policies of the epoch have arrived.
     """
-    return _findings(weighed(holdings, made, now), made)
-
-
-def _findings(found: Adverse | None, made: Made) -> SpokenAgainst | None:
+    found = weighed(holdings, made, now)
     if found is None:
         return None
     codes = {finding.cause.code for finding in found.against.get(made.id, ())}
@@ -95,28 +92,26 @@ def _findings(found: Adverse | None, made: Made) -> SpokenAgainst | None:
     return SpokenAgainst(frozenset(codes), made.id in found.marked)
 
 
-def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
-    """The adverse records that count against a version now; None if they cannot be weighed yet."""
-    intent = holdings.get(made.body.intent, Intent)
-    return _weighed(holdings, made, intent, now) if intent is not None else None
-
-
 def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
-    """Whether a withdrawal has reached a version. Its intent may have been pruned."""
+    """Whether a withdrawal has reached a version."""
     is_said = any(says_out_of_date(each.body) for each in holdings.adverse_about({version}))
     made = holdings.get(version, Actuation) if is_said else None
-    found = _weighed(holdings, made, made, now) if made is not None else None
+    found = weighed(holdings, made, now) if made is not None else None
     return found is not None and is_out_of_date(found, version)
 
 
-def _weighed(holdings: Holdings, made: Made, intent: AnyRecord, now: int) -> Adverse | None:
+def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
+    """The adverse records that count against a version now; None if they cannot be weighed yet.
+
+    The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
+    """
     governance = holdings.governance()
     if governance is None:
         return None
     candidates, links = adverse_to({made.id}, holdings)
     speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
     whole = (*candidates.values(), *holdings.slot_rivals(made))
-    return weigh_adverse(whole, intent, None, {made.id: made}, {}, speakers, now)
+    return weigh_adverse(whole, made, None, {made.id: made}, {}, speakers, now)
 
 
 # The newest version that stands
@@ -186,7 +181,7 @@ def take_back(
     if made.member != author.member or made.header.outcome != "promoted" or taken_back(holdings, made):
         return None
     wrong = against(holdings, made, now)
-    if wrong is None or FAILED not in wrong.codes:
+    if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
     if is_newest and _can_be_put_back(holdings, made, now):
@@ -223,7 +218,8 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
     for before in versions_before(holdings, made):
         if not taken_back(holdings, before):
             found = against(holdings, before, now)
-            return found is not None and not found.codes and _is_held_to(before, made, withheld)
+            is_whole = holdings.get(before.body.intent, Intent) is not None
+            return is_whole and found is not None and not found.codes and _is_held_to(before, made, withheld)
     return False
 
 
@@ -259,8 +255,7 @@ def mark(
 ) -> tuple[SignedRecord, ...]:
     """Mark a version because of its inputs, or take this node's marks back.
 
-    An organization marks versions that it made or owns in part. Their intents may have been pruned: a result in
-    another coalition can still descend from them.
+    An organization marks versions that it made or owns in part.
 
     - If an input was found wrong and no member's mark counts yet, the node writes a mark.
     - If an input is out of date and the version is not yet, the node writes a mark with that cause.
@@ -286,8 +281,7 @@ def mark(
         return ()
     back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
     said = [author.write("revocation", back, now, subject=(each.id,)) for each in ended]
-    is_new = worst and worst not in map(_cause_of, own)
-    if is_new and (found := _findings(_weighed(holdings, made, made, now), made)) is not None:
+    if worst and worst not in map(_cause_of, own) and (found := against(holdings, made, now)) is not None:
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
             {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
@@ -303,7 +297,7 @@ def mark(
 
 def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
-    found, inputs = _weighed(holdings, made, made, now), set(map(short, made.body.inputs))
+    found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
     said = holdings.get_all(found.ids if found is not None else (), Observation)
     marks = (r for r in said if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
     return max(map(_cause_of, marks), default=Soundness.SOUND)
@@ -323,14 +317,14 @@ def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:
 
 
 def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
-    """Whether versions that were made from this version are to be marked now. Its intent may have been pruned."""
+    """Whether versions that were made from this version are to be marked now."""
     # Most inputs have no adverse records, and need not be read again for this.
     if not holdings.adverse_about({made}):
         return False
     record = holdings.get(made, Actuation)
     if record is None:
         return False
-    found = _findings(_weighed(holdings, record, record, now), record)
+    found = against(holdings, record, now)
     return found is not None and found.reaches_on
 
 

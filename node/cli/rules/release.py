@@ -90,7 +90,7 @@ def approve(
         str,
         option(
             "MEMBER",
-            "The member that may get copies, or '*' for every recipient that policy allows. A waiting version has its own.",
+            "The member that may get copies, or '*' for all that policy allows. A waiting version has its own.",
         ),
     ] = "",
     key: KeyOption = None,
