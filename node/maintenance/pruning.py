@@ -7,6 +7,7 @@ These records stay:
 - every actuation, because a slot is filled only once;
 - statements about code that have not ended;
 - every record of a copy that a partner got, and the newest versions of a slot whose copies wait for approvals;
+- revoked vouchers, without which a report cannot show their revocation;
 - every look at the rows of a result;
 - every change of control, and the id of each record in the log;
 - launch tickets, and intents under a ticket that can still be used.
@@ -106,6 +107,7 @@ def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None
             row in newest
             or header.kind in _STAY
             or (header.kind == "intent" and _may_launch(store, record, now))
+            or (header.kind == "voucher" and store.said_about(record.id, "revocation", str(header.member)))
             or (header.kind == "observation" and _still_counts(record, now))
         ):
             continue
