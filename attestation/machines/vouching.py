@@ -32,6 +32,9 @@ from comity.protocol.relied import lineage_of
 from comity.protocol.verified import VerifiedRecord
 from comity.protocol.vouchers import VOUCHED, Destination, ToVouch, VoucherStatement, stands_for
 
+_Behind = tuple[str, Accepted | Finding | None]
+"""A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
+
 
 def stated(holdings: Holdings, governance: Governance, made: Input) -> GovernanceState:
     """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
@@ -56,7 +59,7 @@ class Examiner:
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._agrees: dict[tuple[str, Destination], bool] = {}
-        self._below: dict[frozenset[object], list[tuple[str, Accepted | None]]] = {}
+        self._below: dict[frozenset[object], list[_Behind]] = {}
         self._standing: dict[str, dict[Key, Accepted]] = {}
 
     def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
@@ -81,8 +84,14 @@ class Examiner:
                 return refuse("state_differs", **version_named(found.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
         for owner in self.not_agreeing(crossing.versions, crossing.state.owners, destination):
-            return defer("owner_not_agreed", member=owner, asset=crossing.asset, to=to.hex())
+            lack = self.voucher_lacking(crossing.versions, owner)
+            return lack or defer("owner_not_agreed", member=owner, asset=crossing.asset, to=to.hex())
         return None
+
+    def voucher_lacking(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
+        """A missing voucher behind a stand-in. Without it, nobody here knows what its owners agree to."""
+        behind = self._vouchers_behind(versions) if stands_for(owner) else ()
+        return next((it for name, it in behind if name == owner and isinstance(it, Finding)), None)
 
     def not_agreeing(self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination) -> list[str]:
         """The owners of some versions that have not agreed to a destination. The carrier agrees by asking."""
@@ -93,35 +102,41 @@ class Examiner:
     def _has_agreed(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
         if stands_for(owner) and not was_member(self._governance.epochs.values(), owner):
             behind = [voucher for name, voucher in self._vouchers_behind(versions) if name == owner]
-            return bool(behind) and all(each is not None and _allows(each, to) for each in behind)
+            return bool(behind) and all(isinstance(each, Accepted) and _allows(each, to) for each in behind)
         if (owner, to) not in self._agrees:
             self._agrees[owner, to] = lets_cross(self._holdings, owner, to.to, to.asset, to.purpose, self._t)
         return self._agrees[owner, to]
 
-    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, Accepted | None]]:
-        """The stand-ins that own some versions, each with the vouchers of its crossings. None is a missing voucher."""
+    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_Behind]:
+        """The stand-ins that own some versions, each with the vouchers of its crossings."""
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
         made = ((each, self._holdings.get(each, Actuation)) for each in versions)
         steps = frozenset((it.body.intent, it.body.asset, _has_stand_in(it)) if it else i for i, it in made)
         if steps not in self._below:
-            found = ((owner, key and self._voucher(key)) for owner, key in self._crossed_behind(versions))
-            self._below[steps] = list(
-                {(owner, it and it.record.id): (owner, it) for owner, it in found}.values()
-            )
-        self.vouchers |= {it.record.id: it.record.record for _, it in self._below[steps] if it}
+            found: dict[object, _Behind] = {}
+            for owner, asset, key in self._crossed_behind(versions):
+                it = self._voucher(key, asset) if key else None
+                found[owner, it.record.id if isinstance(it, Accepted) else it is None] = owner, it
+            self._below[steps] = list(found.values())
+        held = (it.record for _, it in self._below[steps] if isinstance(it, Accepted))
+        self.vouchers |= {each.id: each.record for each in held}
         return self._below[steps]
 
-    def _voucher(self, key: Key) -> Accepted | None:
+    def _voucher(self, key: Key, asset: str) -> Accepted | Finding:
         """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
-        carrier = key[0]
+        carrier, coalition, _ = key
         if carrier not in self._standing:
             standing = reversed(list(standing_vouchers(self._holdings, carrier, self._t)))
             self._standing[carrier] = {covered: each for each in standing for covered in each.covered()}
-        return self._standing[carrier].get(key)
+        if (found := self._standing[carrier].get(key)) is not None:
+            return found
+        if (recognition := self._governance.recognitions(self._t).get(coalition)) is None:
+            return defer("input_not_vouched", input=asset)
+        return defer("voucher_missing", input=asset, coalition=recognition.name, member=carrier)
 
-    def _crossed_behind(self, versions: tuple[bytes, ...]) -> set[tuple[str, Key | None]]:
-        """The ancestors' crossings with a stand-in. If an ancestor is missing, nothing is known of any."""
-        found, ahead, is_whole = set[tuple[str, Key | None]](), list(versions), True
+    def _crossed_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, str, Key | None]]:
+        """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
+        found, ahead, is_whole = list[tuple[str, str, Key | None]](), list(versions), True
         seen: set[object] = set(versions)
         while ahead:
             made = self._holdings.get(version := ahead.pop(), Actuation)
@@ -139,8 +154,10 @@ class Examiner:
                     for each in group.crossings:
                         key = key_of(intent, group, each)
                         owners = filter(stands_for, each.state.owners)
-                        found.update((o, key if key and stands_for(o, key[1]) else None) for o in owners)
-        return found if is_whole else set()
+                        found += (
+                            (o, group.asset, key if key and stands_for(o, key[1]) else None) for o in owners
+                        )
+        return found if is_whole else []
 
 
 def _has_stand_in(made: VerifiedRecord[Actuation]) -> bool:

@@ -302,7 +302,7 @@ class RevocationEntry(TypedDict):
     quorum: int
     """The number of members that have to acknowledge it."""
     effective: bool
-    """Whether enough members have acknowledged it."""
+    """Whether enough members have acknowledged it, or the voucher that it revokes has ended."""
 
 
 class TransitionTerms(TypedDict):

@@ -293,6 +293,8 @@ class VersionReport(TypedDict):
     """The name of the asset check; empty if the report is not about one."""
     checks: list[ReportedCheck]
     """The checks that a verification names."""
+    cause: str
+    """`out_of_date` if the report says that a withdrawal has reached the version; otherwise empty."""
     counts: bool
     """Whether voters listen to this report."""
     withdrawn: bool

@@ -190,7 +190,10 @@ def _member_warnings(
 ) -> Iterator[FileWarning]:
     for name in named:
         if name not in members:
-            yield warning_at(document, key, "unknown_member", f"no member is {name}", nearest(name, members))
+            only = ", so it gets only data that cross into one of its coalitions" * ("recipients" in key)
+            yield warning_at(
+                document, key, "unknown_member", f"no member is {name}{only}", nearest(name, members)
+            )
 
 
 def _approval_warnings(

@@ -9,8 +9,8 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from comity.attestation.judgement.recognition import keys_in
-from comity.attestation.machines.held_vouchers import keys_needed, standing_vouchers, vouchers_for
+from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
+from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.vouching import word_on
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossed import crossed_by
@@ -54,13 +54,27 @@ class Carried:
 
     def causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
         """Why this node has not got the vouchers that an intent needs of it."""
-        keys = (
-            keys_needed(core.holdings, intent, core.clock.now())
-            if self._lacks
-            else set[tuple[str, bytes, bytes]]()
-        )
-        lacking = keys - vouchers_for(core.holdings, keys, core.clock.now()).keys()
-        return union(tuple(self._lacks[entry] for _, _, entry in lacking if entry in self._lacks))
+        inputs = core.holdings.get_all(intent.body.inputs(), Actuation)
+        return self.causes_for(core, inputs, keys_in(intent, intent.body.classes))
+
+    def causes_for(
+        self, core: BaseCore, versions: Iterable[VerifiedRecord[Actuation]], keys: Iterable[Key] = ()
+    ) -> tuple[Cause, ...]:
+        """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
+        reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, recognitions_in(core)
+        own = {
+            (each.body.intent, each.body.asset) for each in versions if each.member == core.identity.member
+        }
+        for made_by, asset in own if recognised else ():
+            if (intent := core.holdings.get(made_by, Intent)) is not None:
+                lost = (
+                    None if crossed_by(core, made_by) else Cause("crossing_lost", parameters={"asset": asset})
+                )
+                for key in keys_in(intent, classes_behind(intent.body, asset)):
+                    reasons[key] = self._lacks.get(key[2], lost)
+        known = {key: cause for key, cause in reasons.items() if cause is not None and key[1] in recognised}
+        held = vouchers_for(core.holdings, known, core.clock.now())
+        return union(tuple(cause for key, cause in known.items() if key not in held))
 
 
 def recognitions_in(core: BaseCore) -> dict[bytes, Recognition]:

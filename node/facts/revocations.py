@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from comity.attestation.authority.findings import short
-from comity.attestation.judgement.adverse import is_mark, takes_back
+from comity.attestation.judgement.adverse import is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.machines.acknowledger import reach_of
 from comity.attestation.machines.aftermath import weighed
@@ -20,6 +20,7 @@ from comity.protocol.execution import Actuation, Intent, Observation
 from comity.protocol.governance import Credential, Suspension
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.vouchers import Voucher
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import CredentialState, RevocationEntry, RevokedRecord
@@ -43,9 +44,9 @@ def state_of(core: Core, target: AnyRecord) -> str:
 def marks_of(core: Core, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[AuthorityMark]:
     """The marks of a version: what was taken back of the authority behind it, and which of its inputs were found wrong.
 
-    The authority consists of the credentials of the intent and the certificates of the keys. The version itself stands.
-    The next decision on its use is made with knowledge of the marks. An input that was found wrong has a row of the
-    kind `observation`.
+    The authority consists of the credentials of the intent and the certificates of the keys.
+    The next decision on the version's use is made with knowledge of the marks. An input that was found wrong has a
+    row of the kind `observation`.
 
     Returns rows of `record`, `kind`, `of`, `of_kind`, `at`, `compromised_since` (0 if it is not said) and `message`.
     """
@@ -67,6 +68,9 @@ def marks_of(core: Core, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> 
         spoken = holdings.get(i, Observation)
         if spoken is not None and made is not None and is_mark(spoken, made):
             rows.append(_mark(spoken, str(spoken.body.parameters.get("input", "")), "actuation"))
+    if found is None or made is None or not (found.against.get(made.id) or made.id in found.struck):
+        for row in rows:
+            row["message"] += "; the version stays valid"
     return rows[:MARKS_MAX]
 
 
@@ -88,10 +92,11 @@ def _said_of_mark(said: AnyRecord, of: str, of_kind: str, since: int) -> str:
     by, at = short(said.id), date_of(said.header.at)
     if said.header.kind == "observation":
         which = f"its input {of}" if of else "an input"
-        return f"{which} was invalidated or tainted (reported {at} in {by}); the version stays valid"
+        state = "is out of date" if says_out_of_date(said.body) else "was invalidated or tainted"
+        return f"{which} {state} (reported {at} in {by})"
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
     stolen = f", its key counts as stolen since {date_of(since)}" if since else ""
-    return f"{what} was withdrawn {at} by the {said.header.kind} {by}{stolen}; the version stays valid"
+    return f"{what} was withdrawn {at} by the {said.header.kind} {by}{stolen}"
 
 
 def _against(core: Core, target: AnyRecord) -> list[AnyRecord]:
@@ -108,6 +113,8 @@ def row_of(core: Core, record: AnyRecord) -> RevocationEntry:
     """
     reach = reach_of(core.holdings, record.id, core.clock.now())
     targets = [(subject, core.holdings.get(subject)) for subject in record.header.subject]
+    # A member that never held a voucher does not acknowledge its revocation.
+    ended = [is_a(each, Voucher) and each.body.not_after <= core.clock.now() for _, each in targets]
     return {
         "record": record.id.hex(),
         "kind": record.header.kind,
@@ -119,7 +126,7 @@ def row_of(core: Core, record: AnyRecord) -> RevocationEntry:
         "acknowledged": list(reach.acknowledged),
         "missing": list(reach.missing),
         "quorum": reach.quorum,
-        "effective": reach.effective,
+        "effective": reach.effective or ended == [True],
     }
 
 

@@ -164,7 +164,11 @@ def require_readable(core: Core, made: Made, member: str, passed_over: Collectio
             why = why or said_outdated(each, twin.id) or _why_not_released(each, twin, member)
         if why:
             # A partner learns no reason from a coalition that it is not in.
-            told = why if each is core or member == made.member else "the rules of its writer allow none"
+            told = (
+                why
+                if each is core or member == made.member
+                else "its writer's other rules allow none. Ask it why"
+            )
             raise Refused("key_refused", f"{made.body.asset} gets no key: {told}")
 
 

@@ -214,7 +214,9 @@ def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterat
     if governance is None:
         return
     for asset, made in newest.items():
-        for member in governance.epoch.members if made.member == own else ():
+        # The rules of this coalition also hold for copies in those that the version has crossed into.
+        others = (m for other, _ in core.coalitions.twins(core, made) for m in other.holdings.epoch.members)
+        for member in dict.fromkeys((*governance.epoch.members, *others)) if made.member == own else ():
             lacks = lacking(core.holdings, governance, made, member, core.clock.now())
             if member != own and lacks and not (lacks.withheld or lacks.each_version or lacks.out_of_date):
                 yield asset, member, lacks

@@ -582,4 +582,4 @@ def _unrecorded(core: Core, asset: str, period: Period) -> Iterator[str]:
     elif until >= max(1, period.since):
         yield f"Assets were in audit mode until {date_of(until)}. Steps that wrote only such assets left no record."
     if governance is not None and not governance.governs(asset):
-        yield f"No policy covers {name}. Steps that write only assets without a policy leave no record."
+        yield f"No policy covers {name}. Steps that neither read nor write governed data leave no record."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from comity.attestation.judgement.adverse import OUT_OF_DATE, says_out_of_date
 from comity.attestation.judgement.reporting_rights import is_report
 from comity.attestation.machines.aftermath import taken_back
 from comity.attestation.machines.voter import adverse_to
@@ -37,6 +38,7 @@ def said_of(core: Core, target: bytes) -> VersionReports:
                 "claim": body.get("claim", ""),
                 "check": str(body.get("parameters", {}).get("check", "")),
                 "checks": body.get("checks", []),
+                "cause": OUT_OF_DATE if says_out_of_date(said.body) else "",
                 "counts": is_report(said) and said.id not in withdrawn and report_counts(core, said, made),
                 "withdrawn": said.id in withdrawn,
             }

@@ -146,6 +146,8 @@ def why(core: Core, name: str, column: str = "") -> Reasons:
     if asked.kind == "run":
         # People read a run from its first step on.
         intents.reverse()
+    newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
+    unvouched = core.carried.causes_for(core, [newest]) if newest is not None else ()
     return {
         "what": asked.kind,
         "name": asked.name,
@@ -155,9 +157,8 @@ def why(core: Core, name: str, column: str = "") -> Reasons:
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
         "wrong": _wrong(core, asked.made or asked.head),
-        "marks": _marks(core, core.holdings.get(asked.head.actuation, Actuation))
-        if asked.head is not None
-        else [],
+        "marks": _marks(core, newest),
+        "unvouched": [plain_term(cause_form(each)) for each in unvouched],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
         "observed": asked.kind == "asset" and core.observed().covers(asked.name),
         "intents": intents,

@@ -103,7 +103,7 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
         return None
     is_old = out_of_date(core.holdings, made.id, core.clock.now())
     state = cast("WrongState", min(states)) if states else "barred" if failed or is_old else "marked"
-    told = failed or said
+    told = failed or [row for row in said if row["cause"]] or said
     back = [r.header.at for r in core.holdings.adverse_about({made.id}) if r.header.kind == "actuation"]
     stands = _in_its_place(core, made)
     return {

@@ -371,6 +371,8 @@ def _counterparts(
 def _reached(row: RevocationEntry) -> str:
     """Return the progress of a revocation, in words."""
     count = f"{len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])} members acknowledged it"
+    if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
+        return "effective: the voucher has ended"
     if row["effective"]:
         return f"effective: {count}, {row['quorum']} are needed"
     return f"not effective yet: {count}, {row['quorum']} are needed; missing: {', '.join(row['missing'])}"

@@ -288,6 +288,8 @@ def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
         )
     for mark in found["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
+    for cause in found.get("unvouched", ()):
+        out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
     _say_wrong(out, found["wrong"], found["actuation"])
     if found["actuation"] or found["wrong"] is not None or found["observed"]:
         return
@@ -396,8 +398,8 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
     _say_statements(out, each.get("statements", {}))
-    for vouched in each.get("vouched", ()):
-        out.print(f"  {vouched_sentence(vouched)}")
+    for sentence in dict.fromkeys(map(vouched_sentence, each.get("vouched", ()))):
+        out.print(f"  {sentence}")
     _say_approvals(out, asked["approvals"])
     has_failed = bool(failures_of(each, found["refused"]))
     # A node of an earlier release does not list them.

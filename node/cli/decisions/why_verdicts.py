@@ -147,6 +147,8 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         notes += ["An earlier version is the newest on record."] * is_sound
     if any(mark["kind"] == "epoch" for mark in found["marks"]):
         notes.append("A stricter policy is in force now, so materialize it again.")
+    if found.get("unvouched"):
+        notes.append("It has no voucher in force.")
     if found["actuation"] and not found["governed"] and not any(map(_has_sources, told)):
         notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(found["refused"]):

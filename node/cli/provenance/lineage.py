@@ -189,8 +189,8 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
-    for row in each.get("vouched", ()):
-        out.print(f"{indent}  {vouched_sentence(row)}")
+    for sentence in dict.fromkeys(map(vouched_sentence, each.get("vouched", ()))):
+        out.print(f"{indent}  {sentence}")
     vouched = {
         origin
         for row in each.get("vouched", ())

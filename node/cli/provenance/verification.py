@@ -195,6 +195,8 @@ def _looked_at(said: VersionReport) -> str:
     """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
     if said["check"]:
         return f"{said['claim']} {named(said['check'])}"
+    if said["claim"] and said.get("cause"):
+        return f"{said['claim']} {said['cause']}"
     return said["claim"] or ", ".join(check["code"] for check in said["checks"]) or "-"
 
 

@@ -147,7 +147,7 @@ def _agree_to_all(
     if to not in (*members, *named, "*"):
         raise ConfigError(
             f"--to {to or 'is missing'}: the members are {', '.join(members)}; or write '*' for all of them."
-            " It also stands for members of other coalitions that `[[releases]]` allows"
+            " The policy's `[[releases]]` must name a member of another coalition first, and '*' then covers it, too"
         )
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
     before = _answer(hand, whole, to).causes if out is None else []

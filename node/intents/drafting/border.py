@@ -385,7 +385,11 @@ def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequenc
         held: dict[Core, list[bytes]] = {}
         for holder, made in (found for slot in each.slots for found in core.coalitions.versions_in(slot)):
             held.setdefault(holder, []).append(made.id)
-        if all(_examiner(holder).not_agreeing(tuple(ids), [owner], to) for holder, ids in held.items()):
+        asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]
+        if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
+            for lack in filter(None, (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)):
+                said = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
+                raise Refused("crossing_not_agreed", said, 409, f"comity cause {lack.cause.code}")
             raise Refused(
                 "crossing_not_agreed",
                 f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"

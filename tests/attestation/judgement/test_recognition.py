@@ -428,7 +428,8 @@ def test_owners_agree_at_every_level(story):
     assert len(second.carry(wanted)) == 1
     state = second.upper.decide(second.intent(crossed)).permit.body.claims[0].state
     assert state.owners == (stand_in(alliance.genesis.id, "alliance"), INSTITUTE)
-    assert objection(START + VOUCHER_S) is not None
+    (ended,) = second.carrier.look([wanted], START + VOUCHER_S).values()
+    assert (ended.objection.code, ended.objection.parameters["member"]) == ("voucher_missing", NORTH)
     region.tell(region[SOUTH].revoke(agreed.id))
     story.border.carry(story.wanted)
     assert second.carry(wanted) == []

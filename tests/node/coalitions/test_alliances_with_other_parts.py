@@ -54,6 +54,9 @@ def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_ba
     for name, count in (("north", 5), ("alliance", 2)):
         eventually(lambda name=name, count=count: len(north.carrier.records(name, "actuation")) >= count)
     eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
+    assert "crossing_lost" in eventually(lambda: lacks(north.carrier, "pooled", "regional"))
+    said = north.carrier.says("why", "regional", status=None)
+    assert ("no voucher in force" in said, "[crossing_lost]" in said) == (True, True), said
     assert not institute.version("pooled")["marks"]
     north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
@@ -73,7 +76,7 @@ def test_a_result_goes_down_into_a_region_and_comes_back(here):
     carrier.make("secret_released", f"{institute.name}/pooled")
     north.members[1].make("secret_pool", f"{carrier.name}/secret_released")
     back = ("regional", "north1.example/secret_pool")
-    assert "owner_not_agreed" in eventually(lambda: lacks(carrier, *back))
+    eventually(lambda: "owner_not_agreed" in lacks(carrier, *back))
     agreed = agree(institute, "alliance", alliance.id)
     eventually(lambda: carrier.step(*back).outcome == "execute")
     carrier.make(*back)
@@ -95,6 +98,24 @@ def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
     north.members[1].comity("coalition", "sign", file)
     north.carrier.comity("coalition", "join", file)
     eventually(lambda: lacks(newcomer, "pooled", *alliance.inputs))
+
+
+def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(after_hours, here):
+    north, alliance, (agreed,) = carried(here)
+    carrier = north.carrier
+    for _ in range(2):
+        north.pool()
+        carrier.make("regional", "secret_pool")
+    assert "no voucher" not in carrier.says("why", "regional")
+    alliance.institute.stop()
+    north.members[1].comity("transition", "withdraw", agreed)
+    eventually(lambda: len(carrier.records("alliance", "revocation")) == 3)
+    assert "[owner_not_agreed]" in carrier.says("why", "regional")
+    prune(here, carrier)
+    listed = ("credential", "revocations", "--coalition", "alliance")
+    assert carrier.says(*listed).count("not effective yet") == 3
+    after_hours(25)
+    assert carrier.says(*listed).count("the voucher has ended") == 3
 
 
 def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
@@ -144,6 +165,9 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     assert not any(b"north1" in each.encoded() for each in carrier.records("nation"))
     north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
     eventually(lambda: carrier.version("national", "nation")["marks"])
+    eventually(lambda: carrier.records("alliance", "revocation"))
+    with pytest.raises(NodeError, match=r"north0\.example/regional has no voucher in force from north"):
+        carrier.step("national", "pooled")
 
 
 def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
@@ -158,5 +182,8 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     copy = ReleaseForm(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
         assert not north.carrier.bridge.releasable(copy).allowed
+        rows = north.carrier.comity("release", "list", "--coalition", "north")
+        waiting = [(each["asset"], each["to"]) for each in rows if owner.name in each["who"]]
+        assert waiting == [(*alliance.inputs, "institute.example")]
         owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
     eventually(lambda: north.carrier.bridge.releasable(copy).allowed)
