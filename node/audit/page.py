@@ -190,7 +190,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     if old := tally.old.lines():
         heads = ("asset", "versions", "who had them", "copies deleted", "own files deleted")
         yield "<h2>Out of date</h2><p>A change of a list has put these versions in the report's rows out of date."
-        yield f"A deletion is the word of the version's writer. {NOT_REACHED}</p>"
+        yield f"A deletion is the word of the version's writer, who alone knows all copies. {NOT_REACHED}</p>"
         yield _table(heads, ([_text(cell) for cell in line] for line in old))
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)

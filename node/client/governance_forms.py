@@ -74,7 +74,7 @@ class OldVersion:
     """An own version that a withdrawal has put out of date.
 
     `is_deleted`: its deletion in the place that was asked for is on record. `may_be_replaced`: its asset may have been
-    written since without a record.
+    written since without a record. `copied_to`: the members, or `*`, whose locations got a copy by the node's records.
     """
 
     asset: str
@@ -84,6 +84,7 @@ class OldVersion:
     digest: str
     is_deleted: bool = False
     may_be_replaced: bool = False
+    copied_to: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

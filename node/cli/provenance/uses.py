@@ -174,7 +174,9 @@ def _say_made(out: Console, said: AssetsMade, own: str) -> None:
                     own_name(each["asset"], own),
                     each["versions"],
                     ", ".join(EVERY.get(member, member) for member in each["had"]),
-                    f"{each['copies_deleted']} of {each['copied']}" if each["copied"] else "-",
+                    f"{each['copies_deleted']} of {'at least ' * (each['member'] != own)}{each['copied']}"
+                    if each["copied"]
+                    else "-",
                     f"{each['deleted']} of {each['versions']}"
                     + f", says {each['member']}" * bool(each["deleted"]),
                 )

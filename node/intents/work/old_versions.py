@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 from comity.attestation.judgement.adverse import says_out_of_date
 from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE, deletion, deletions
-from comity.attestation.machines.releasing import RELEASED_TO
+from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
 from comity.node.client.governance_forms import DeletionAnswer, DeletionForm, OldVersion
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
@@ -67,23 +67,34 @@ def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
         return None
     made = held_version(core, version)
     body, is_own = made.body, made.member == core.identity.member
-    if not is_own or (place == EXCHANGE and not _may_have_copies(core, made)):
+    copied = _copied_to(core, made) if is_own else ()
+    # A restore may have lost the record of a copy.
+    is_restored = any(not each.predates(made.record) for each in core.restored.read())
+    if not is_own or (place == EXCHANGE and not copied and not is_restored):
         _WITHOUT_COPIES.setdefault(core, set()).add(version)
         return None
     is_governed = any(governs(each, body.asset) for each in core.coalitions.present())
     may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, made))
     digest = body.content.digest.hex()
     return OldVersion(
-        body.asset, body.partition, body.generation, version.hex(), digest, is_deleted, may_be_replaced
+        body.asset,
+        body.partition,
+        body.generation,
+        version.hex(),
+        digest,
+        is_deleted,
+        may_be_replaced,
+        copied,
     )
 
 
-def _may_have_copies(core: Core, made: VerifiedRecord[Actuation]) -> bool:
-    """Whether a copy of a version is on record, or a restore may have lost that record."""
+def _copied_to(core: Core, made: VerifiedRecord[Actuation]) -> tuple[str, ...]:
+    """The recipients in the own records of copies of a version."""
     records = ((core, made), *core.coalitions.twins(core, made))
     said = (one for each, twin in records for one in only(Observation, each.holdings.about(twin.id)))
-    is_restored = any(not each.predates(made.record) for each in core.restored.read())
-    return is_restored or any(each.body.claim == RELEASED_TO for each in said)
+    wanted = (made.member, RELEASED_TO, "observed")
+    copies = (each for each in said if (each.member, each.body.claim, each.header.outcome) == wanted)
+    return tuple(sorted({str(each.body.parameters.get(MEMBER)) for each in copies}))
 
 
 def record_deletion(core: Core, form: DeletionForm) -> DeletionAnswer:

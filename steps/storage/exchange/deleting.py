@@ -9,7 +9,7 @@ from itertools import product
 from pathlib import Path
 
 from comity.node.client import NodeClient
-from comity.node.client.governance_forms import DeletionForm, OldVersion
+from comity.node.client.governance_forms import EVERYBODY, DeletionForm, OldVersion
 from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange
@@ -29,7 +29,7 @@ def delete_copies(
         own: the own file, whose lock keeps writers of copies away.
 
     Raises:
-        FileError: a location refuses, or has a copy of which no sidecar tells the version.
+        FileError: a location refuses, is not given any more, or has a copy of which no sidecar tells the version.
         NodeError: the node does not answer.
     """
     # A store that has lost its folder writes no copy of it.
@@ -37,7 +37,15 @@ def delete_copies(
         places = product(shared.locations.values(), names)
         deleted = Counter(each for place in places for each in _delete(*place, old))
     for each in old:
-        client.deleted(DeletionForm(each.actuation, "exchange", deleted[each]))
+        # The record says that no copy is left anywhere.
+        if shared.locations.keys() >= set(each.copied_to):
+            client.deleted(DeletionForm(each.actuation, "exchange", deleted[each]))
+    if unseen := sorted({member for each in old for member in each.copied_to} - shared.locations.keys()):
+        whom = ", ".join("all partners" if each == EVERYBODY else each for each in unseen)
+        raise FileError(
+            f"{old[0].asset} is out of date, and `exchange` lacks the location of its copy for {whom}: call"
+            " copy_approved once on a comity.Files with all locations that it was copied to, and without `publish`"
+        )
     return deleted.total()
 
 

@@ -153,3 +153,20 @@ def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(tmp_path, monke
         said = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
         assert "without a record" in said["left"][0]
         assert Path("north/released.csv").exists()
+
+
+def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        north, _ = clinic_and_institute(here, RULE)
+        before = {"format": "csv", "exchange": {INSTITUTE: "theirs"}}
+        ours = {"home": north.home, "store": comity.Files("north", **before, publish=["released"])}
+        withdraw(ours)
+        make("released", **ours)
+        withdraw(ours, GONE.decode())
+        Path("shared").mkdir()
+        _, (problem,) = comity.Files("north", format="csv", exchange="shared").copy_approved(north.bridge)
+        assert f"its copy for {INSTITUTE}" in problem
+        assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
+        assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
+        assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
