@@ -11,6 +11,7 @@ from typing import Final
 
 from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
+from comity.attestation.machines.releasing import lets_cross
 from comity.attestation.machines.vouching import word_on
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossed import crossed_by
@@ -21,7 +22,7 @@ from comity.protocol.governance import Recognition
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.outcome import Cause, union
 from comity.protocol.verified import AnyRecord, VerifiedRecord
-from comity.protocol.vouchers import VOUCHER, ToVouch, origin_of
+from comity.protocol.vouchers import VOUCHER, ToVouch, origin_of, stands_for
 
 CARRIED: Final = b"versions that are made from a crossing with a voucher"
 """Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""
@@ -102,6 +103,26 @@ def crossings_from(
                 )
                 if origin_of(core.coalition, versions) == each.origin:
                     yield ToVouch(tuple(versions), each.vouched.state, group.asset, intent.body.purpose)
+
+
+def owners_withdrawn(core: BaseCore, made: VerifiedRecord[Actuation]) -> list[str]:
+    """The owners outside of a coalition that no longer agree to the crossings of a version which this node carried."""
+    intent, now, found = core.holdings.get(made.body.intent, Intent), core.clock.now(), set[str]()
+    if intent is None:
+        return []
+    for group in classes_behind(intent.body, made.body.asset):
+        owners = {owner for each in group.crossings if each.vouched for owner in each.vouched.state.owners}
+        for owner in owners - core.holdings.epoch.members.keys():
+            if stands_for(owner):
+                keys = keys_in(intent, [group])
+                agrees = (
+                    stands_for(owner, core.coalition) or keys == vouchers_for(core.holdings, keys, now).keys()
+                )
+            else:
+                wanted = (owner, core.coalition, group.asset, intent.body.purpose, now)
+                agrees = any(lets_cross(each.holdings, *wanted) for each in core.coalitions)
+            found.update(() if agrees else [owner])
+    return sorted(found)
 
 
 def file_carried(core: BaseCore, made: VerifiedRecord[Actuation]) -> None:

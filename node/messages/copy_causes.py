@@ -13,7 +13,7 @@ from comity.protocol.execution import Actuation
 
 UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
-    " the sensor run. Without Dagster, call Files.copy_approved"
+    " the sensor run, and that no other coalition holds it back. Without Dagster, call Files.copy_approved"
 )
 OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 
@@ -26,11 +26,16 @@ def copy_ended(made: Actuation, member: str, state: str, reason: str) -> TermFor
     return TermForm(code, {"asset": made.asset, "member": member}, message=said)
 
 
+def crossing_ended(made: Actuation, member: str, owner: str) -> TermForm:
+    said = f"{_version(made)} is not copied: no agreement of its owner {owner} to the crossing is in force"
+    return TermForm("copy_not_agreed", {"asset": made.asset, "member": member, "owner": owner}, message=said)
+
+
 def _version(made: Actuation) -> str:
     return f"version {made.generation} of {made.asset}" + (f"@{made.partition}" if made.partition else "")
 
 
-def copy_lacks(made: Actuation, member: str, lacks: Lacking) -> Iterator[TermForm]:
+def copy_lacks(made: Actuation, member: str, lacks: Lacking, coalition: str = "") -> Iterator[TermForm]:
     """The permissions that a copy for a member lacks, and what would help."""
     asset, to = made.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
@@ -38,9 +43,11 @@ def copy_lacks(made: Actuation, member: str, lacks: Lacking) -> Iterator[TermFor
         yield copy_ended(made, member, "outdated", OUT_OF_DATE_WORDS)
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"
-        said = f"no release of the policy gives {data} to {to}: the members can add one to `[[releases]]`"
+        policy = f"the policy of {coalition}" if coalition else "the policy"
+        said = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
         yield TermForm("copy_not_released", {**about, "data_class": name}, message=said)
     command = f"comity release approve {asset} --to {shlex.quote(member)}"
+    command += f" --coalition {shlex.quote(coalition)}" * bool(coalition)
     for name in lacks.approvals:
         said = (
             f"a copy for {to} needs the approval of a {name}{' for each version' * (name in lacks.each_version)}:"

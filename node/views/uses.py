@@ -132,8 +132,10 @@ def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]
 def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
     named = approvals_named(copy)
-    said = (each for each in (core.holdings.about(version) if named else ()) if each.id.hex() in named)
-    return sorted({getattr(credential_of(core, each), "subject", each.member) for each in said})
+    made = core.holdings.get(version, Actuation) if named else None
+    records = [(core, made), *core.coalitions.twins(core, made)] if made is not None else []
+    said = ((c, each) for c, twin in records for each in c.holdings.about(twin.id) if each.id.hex() in named)
+    return sorted({getattr(credential_of(c, each), "subject", each.member) for c, each in said})
 
 
 def _looks(core: Core, version: bytes) -> Iterator[tuple[int, str]]:

@@ -172,7 +172,9 @@ def _agree_to_all(
         for each in lacking:
             console.print(f"  still missing: {each.message}")
         if not lacking:
-            console.print("  the next run that materializes or reads the asset writes the copy")
+            console.print(
+                "  the next run that materializes or reads the asset writes the copy, if nothing else is missing"
+            )
 
     show(done, at.as_json, say)
     if problem:

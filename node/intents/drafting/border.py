@@ -44,13 +44,14 @@ from comity.protocol.column_classes import column_key
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Crossing, Vouched
+from comity.protocol.execution import Actuation, Crossing, Vouched
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
 from comity.protocol.outcome import union
 from comity.protocol.relied import lineage_of
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import PERIOD
+from comity.protocol.verified import VerifiedRecord
 from comity.protocol.vouchers import Destination, ToVouch, origin_of, stands_for
 
 ROUNDS_MAX: Final = 16
@@ -168,9 +169,7 @@ class _Border:
             require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, made.forms))
             if (core, f"{asset}@{partition}") not in self._checked:
                 self._checked.add((core, f"{asset}@{partition}"))
-                if (problem := lineage_problem(core, version.records[core])) is not None:
-                    said = cause_form(problem.cause)
-                    raise Refused(said.code, said.in_words(), 409, f"comity why {word(asset)}")
+                _require_lineage(core, version.records[core])
 
     def foresee(self, shares: Mapping[Core, Share], defaults: Defaults) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
@@ -185,6 +184,12 @@ class _Border:
                     found.setdefault(asset, []).append(data)
         before, self._parents = self._parents, {n: _merged(found[n]) for n in crossing & found.keys()}
         return self._parents != before
+
+
+def _require_lineage(core: Core, made: VerifiedRecord[Actuation]) -> None:
+    if (problem := lineage_problem(core, made)) is not None:
+        said = cause_form(problem.cause)
+        raise Refused(said.code, said.in_words(), 409, f"comity why {word(made.body.asset)}")
 
 
 def _is_of_partner(core: Core, asset: str) -> bool:
@@ -383,10 +388,14 @@ def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequenc
         each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
     ):
         held: dict[Core, list[bytes]] = {}
-        for holder, made in (found for slot in each.slots for found in core.coalitions.versions_in(slot)):
+        versions = [found for slot in each.slots for found in core.coalitions.versions_in(slot)]
+        for holder, made in versions:
             held.setdefault(holder, []).append(made.id)
         asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]
         if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
+            # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
+            for version in versions:
+                _require_lineage(*version)
             for lack in filter(None, (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)):
                 said = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
                 raise Refused("crossing_not_agreed", said, 409, f"comity cause {lack.cause.code}")

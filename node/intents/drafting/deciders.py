@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
 from comity.attestation.judgement.lineage import was_member
+from comity.attestation.machines.releasing import lacking, released
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import certificate_end
@@ -226,15 +227,30 @@ def _heard(versions: Iterable[Version], above: Sequence[Core]) -> set[Core]:
     """
     heard: set[Core] = set()
     for version in versions:
-        vouched = [
-            o for core, it in version.states().items() if it.vouched and core in above for o in it.owners
-        ]
+        left = {
+            region
+            for core, state in version.states().items()
+            for region in (version.records if state.vouched and core in above else ())
+            if any(stands_for(each, region.coalition) for each in state.owners)
+            and _is_released(version, region, core)
+        }
         for owner, seats in version.seats().items():
             if not seats:
                 said = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
                 raise Refused("owner_departed", said, 409, "join the coalition again that the data came from")
-            heard.update(core for core in seats if not any(stands_for(o, core.coalition) for o in vouched))
+            heard.update(core for core in seats if core not in left)
     return heard
+
+
+def _is_released(version: Version, region: Core, above: Core) -> bool:
+    """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
+    made, governance, now = version.records[region], governance_in(region), region.clock.now()
+    return not any(each.policy.releases for each in governance.bundles) or all(
+        released(above.holdings, version.records[above], member)
+        # A version that was approved by itself can still be declined or outdated.
+        or not ((lacks := lacking(region.holdings, governance, made, member, now)) or lacks.each_version)
+        for member in above.holdings.epoch.members.keys() - {above.identity.member}
+    )
 
 
 def _require_certified(cores: Iterable[Core]) -> None:

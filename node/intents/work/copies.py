@@ -6,7 +6,7 @@ reads the notes (`node/maintenance/doctor_home.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
@@ -16,6 +16,7 @@ from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
+    Lacking,
     has_results,
     lacking,
     recipients_waited_for,
@@ -33,6 +34,7 @@ from comity.node.client.governance_forms import (
 )
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
+from comity.node.core.vouching import owners_withdrawn
 from comity.node.facts.assets import ADOPTION, governance_in, named_here
 from comity.node.facts.results import (
     Result,
@@ -53,7 +55,7 @@ from comity.node.intents.drafting.lists import require_lists_of_version
 from comity.node.intents.work.old_versions import old_version
 from comity.node.intents.work.reported_refusals import forget_copies
 from comity.node.intents.work.sidecars import sidecar_for
-from comity.node.messages.copy_causes import copy_ended, copy_lacks
+from comity.node.messages.copy_causes import copy_ended, copy_lacks, crossing_ended
 from comity.node.messages.terms import governance_form
 from comity.node.store.head_names import filed_as
 from comity.protocol.execution import Actuation, Intent, Permit
@@ -93,16 +95,17 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
     # A coalition of one has nobody else yet: then the release has to be for everybody.
     others = [each for each in members if each != core.identity.member] or [EVERYBODY]
     now = core.clock.now()
-    found = {
-        member: together(
-            lacking(each.holdings, governance_in(each), twin, member, now) for each, twin in records.items()
-        )
-        for member in (others if form.member == EVERYBODY else [form.member])
+    readers = others if form.member == EVERYBODY else [form.member]
+    lacked = {
+        each: {member: lacking(each.holdings, governance_in(each), twin, member, now) for member in readers}
+        for each, twin in records.items()
     }
+    found = {member: together(each[member] for each in lacked.values()) for member in readers}
     results = {each: result for each, twin in records.items() if (result := _result(each, twin, form))}
     ended = [
         copy_ended(made.body, each.to, each.state, each.reason) for each in results.values() if each.reason
     ][:1]
+    ended += (crossing_ended(made.body, form.member, owner) for owner in owners_withdrawn(core, made))
     allowed = not ended and not any(found.values())
     record = released(core.holdings, made, form.member)
     if record is None and allowed and form.copying:
@@ -116,9 +119,7 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         for each in core.coalitions:
             forget_copies(each, made.body.asset)
     wanted = {name for each in found.values() for name in each.approvals}
-    # One approval of a version serves all readers of a shared location, so one command is named.
-    named = {form.member: together(found.values())} if results else found
-    lacks = ended or [term for member, each in named.items() for term in copy_lacks(made.body, member, each)]
+    lacks = ended or _lacks(core, made.body, lacked, form.member if results else "")
     return ReleaseAnswer(
         allowed,
         sorted({name for each in found.values() for name in each.needed}),
@@ -132,6 +133,19 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         bool(results),
         old_version(core, made.body.previous, EXCHANGE) if form.copying and made.body.previous else None,
     )
+
+
+def _lacks(
+    shared: Core, made: Actuation, lacked: Mapping[Core, Mapping[str, Lacking]], result_for: str
+) -> list[TermForm]:
+    """The causes of each coalition. They name it, unless only the recipient's coalition has releases."""
+    is_named = any(each.policy.releases for core in lacked if core is not shared for each in core.policies)
+    said: dict[str, TermForm] = {}
+    for core, found in lacked.items():
+        # One approval of a version serves all readers of a shared location, so one command is named.
+        for member, each in ({result_for: together(found.values())} if result_for else found).items():
+            said |= {term.message: term for term in copy_lacks(made, member, each, core.name * is_named)}
+    return list(said.values())
 
 
 def _result(core: Core, made: VerifiedRecord[Actuation], form: ReleaseForm) -> Result | None:

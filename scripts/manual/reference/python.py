@@ -30,6 +30,7 @@ _MODULES: Final[dict[str, tuple[str, ...]]] = {
 }
 """The public names of each module. If none are listed, they are those of its `__all__`."""
 _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
+    "Files": ("copy_approved",),
     "Step": (),
     "StepError": (),
     "Hand": ("of", "credential", "holder"),

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from alliances import ADMITTED, IN_REGION, SMALL_GROUPS, Alliance, Region, agree, carried, lacks, recognising
+from alliances import (
+    ADMITTED,
+    IN_REGION,
+    SMALL_GROUPS,
+    Alliance,
+    Region,
+    agree,
+    carried,
+    lacks,
+    recognising,
+)
 from comity.node import carrying
 from comity.node.client import NodeError, ReleaseForm
 from comity.node.client.forms import VerificationForm
@@ -146,7 +156,8 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     carrier.make("pooled", *alliance.inputs)
     assert len(carrier.version("pooled", "alliance")["vouched"]) == 2
     eventually(lambda: carrier.bridge.explain(carrier.form("national", "pooled")).outcome == "execute")
-    carrier.make("national", "pooled")
+    copy = ReleaseForm(carrier.make("national", "pooled").actuation, ministry.name)
+    assert carrier.bridge.releasable(copy).allowed
 
     comity("key", "new", key := here.place / "agent")
     agent = (
@@ -168,6 +179,7 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     eventually(lambda: carrier.records("alliance", "revocation"))
     with pytest.raises(NodeError, match=r"north0\.example/regional has no voucher in force from north"):
         carrier.step("national", "pooled")
+    eventually(lambda: not carrier.bridge.releasable(copy).allowed)
 
 
 def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
@@ -178,7 +190,7 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     north.pool()
     with pytest.raises(NodeError, match=r"north1\.example, which has not .* holds for north2\.example"):
         north.carrier.step("regional", "secret_pool")
-    north.agree(alliance.id)
+    agreed = north.agree(alliance.id)
     copy = ReleaseForm(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
         assert not north.carrier.bridge.releasable(copy).allowed
@@ -187,3 +199,42 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
         assert waiting == [(*alliance.inputs, "institute.example")]
         owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
     eventually(lambda: north.carrier.bridge.releasable(copy).allowed)
+    north.members[1].comity("transition", "withdraw", agreed[0])
+    (cause,) = eventually(lambda: north.carrier.bridge.releasable(copy).causes)
+    assert (cause.code, cause.parameters["owner"]) == ("copy_not_agreed", "north1.example")
+
+
+def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_region(here):
+    north = Region.founded(here, "north", 2)
+    each = (
+        '[[releases]]\ndata_class = "{}"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
+    )
+    free = '[[releases]]\ndata_class = "released"\nrecipients = ["*"]\n'
+    here.change("north", north.members, IN_REGION + each.format("regional") + free)
+    alliance, carrier = Alliance.founded(here, north), north.carrier
+    north.pool()
+    north.agree(alliance.id)
+
+    def copy_of(*step):
+        return ReleaseForm(carrier.make(*step).actuation, "institute.example", copying=True)
+
+    assert not carrier.bridge.releasable(copy_of("regional", "secret_pool")).allowed
+    assert not carrier.bridge.releasable(copy_of("notes", "regional")).allowed
+
+    rules = each.format("pooled") + free.replace('"released"', '"notes"')
+    here.change("alliance", alliance.members, alliance.text + rules, ADMITTED)
+    north.members[1].comity("release", "approve", *alliance.inputs, "--to", "*")
+    copy = copy_of("regional", "secret_pool")
+    eventually(lambda: len(carrier.bridge.releasable(copy).causes) == 2)
+    for name, left in (("north", 1), ("alliance", 0)):
+        comity("key", "new", key := here.place / f"officer-{name}")
+        who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
+        may = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", name)
+        credential = carrier.comity("credential", "issue", *who, *may)["record"]
+        said = carrier.says(
+            "release", "approve", "regional", "--key", key, "--credential", credential, "--yes"
+        )
+        assert (said.count("--coalition"), said.count("--coalition alliance")) == (left, left), said
+    assert carrier.bridge.releasable(copy).allowed
+    assert "operator/north" in carrier.says("uses", "regional", "--coalition", "alliance")
+    assert carrier.bridge.releasable(copy_of("notes", "regional")).allowed
