@@ -44,7 +44,7 @@ class OldVersions:
             )
             gone, own = versions & self._did["deleted_copy"], len(versions & self._did["deleted"])
             copied = versions & self._did["copied_copy"] | gone
-            copies = f"{len(gone)} of {len(copied)}" if copied else "-"
+            copies = f"{len(gone)} of {len(copied)}" if copied else "none known"
             files = f"{own} of {len(versions)}" + f", says {writer}" * bool(own)
             found.append((asset, str(len(versions)), ", ".join(had), copies, files))
         return found

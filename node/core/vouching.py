@@ -11,7 +11,7 @@ from typing import Final
 
 from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
-from comity.attestation.machines.releasing import lets_cross
+from comity.attestation.machines.releasing import lets_cross, released
 from comity.attestation.machines.vouching import word_on
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossed import crossed_by
@@ -105,24 +105,37 @@ def crossings_from(
                     yield ToVouch(tuple(versions), each.vouched.state, group.asset, intent.body.purpose)
 
 
-def owners_withdrawn(core: BaseCore, made: VerifiedRecord[Actuation]) -> list[str]:
-    """The owners outside of a coalition that no longer agree to the crossings of a version which this node carried."""
-    intent, now, found = core.holdings.get(made.body.intent, Intent), core.clock.now(), set[str]()
-    if intent is None:
-        return []
-    for group in classes_behind(intent.body, made.body.asset):
-        owners = {owner for each in group.crossings if each.vouched for owner in each.vouched.state.owners}
-        for owner in owners - core.holdings.epoch.members.keys():
-            if stands_for(owner):
-                keys = keys_in(intent, [group])
-                agrees = (
-                    stands_for(owner, core.coalition) or keys == vouchers_for(core.holdings, keys, now).keys()
-                )
-            else:
-                wanted = (owner, core.coalition, group.asset, intent.body.purpose, now)
-                agrees = any(lets_cross(each.holdings, *wanted) for each in core.coalitions)
-            found.update(() if agrees else [owner])
+def owners_withdrawn(core: BaseCore, made: VerifiedRecord[Actuation], recipient: str) -> list[str]:
+    """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
+    holdings, ahead, seen = core.holdings, [made], {made.id}
+    steps: dict[tuple[bytes, str], bool] = {}
+    while ahead:
+        version = ahead.pop()
+        state = version.header.governance
+        if state is None or version.member != made.member or not any(map(stands_for, state.owners)):
+            continue
+        if version is made or not released(holdings, version, recipient):
+            steps[version.body.intent, version.body.asset] = state.vouched
+            ahead += holdings.get_all(set(version.body.inputs) - seen, Actuation)
+            seen.update(version.body.inputs)
+    found: set[str] = set()
+    for (made_by, asset), is_vouched in steps.items():
+        # Without a voucher, owners that are members here never had to agree.
+        exempt = [made.member] if is_vouched else holdings.epoch.members
+        for intent in holdings.get_all([made_by], Intent):
+            for group in classes_behind(intent.body, asset):
+                owners = {o for each in group.crossings if each.vouched for o in each.vouched.state.owners}
+                found.update(o for o in owners.difference(exempt) if not _agrees(core, o, intent, group))
     return sorted(found)
+
+
+def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: ItemClass) -> bool:
+    """Whether an owner agrees now to the crossings into a class. Only vouchers can say that of a stand-in."""
+    now, keys = core.clock.now(), keys_in(intent, [group])
+    if stands_for(owner):
+        return stands_for(owner, core.coalition) or keys == vouchers_for(core.holdings, keys, now).keys()
+    wanted = (owner, core.coalition, group.asset, intent.body.purpose, now)
+    return any(lets_cross(each.holdings, *wanted) for each in core.coalitions)
 
 
 def file_carried(core: BaseCore, made: VerifiedRecord[Actuation]) -> None:

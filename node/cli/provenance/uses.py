@@ -176,7 +176,7 @@ def _say_made(out: Console, said: AssetsMade, own: str) -> None:
                     ", ".join(EVERY.get(member, member) for member in each["had"]),
                     f"{each['copies_deleted']} of {'at least ' * (each['member'] != own)}{each['copied']}"
                     if each["copied"]
-                    else "-",
+                    else ("-" if each["member"] == own else "none known"),
                     f"{each['deleted']} of {each['versions']}"
                     + f", says {each['member']}" * bool(each["deleted"]),
                 )

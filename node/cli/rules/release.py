@@ -360,7 +360,7 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
         return f"the credential of {body.subject} does not cover {asset}"
     return (
         f"{wanted} has to agree, but the credential of {body.subject} has another class, environment or purpose, or"
-        " the version is its own work"
+        " the version is its own work. It also has to be a credential of this coalition"
     )
 
 

@@ -404,6 +404,8 @@ def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequenc
                 f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"
                 f" that their owners agree to a crossing into {core.name}",
                 409,
-                "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
+                f"to pool above {core.name}, first give all members there a copy of your own input. Otherwise "
+                * any(core in carried_from(holder) for holder in held)
+                + "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
                 f" publish --type cross --to {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME",
             )

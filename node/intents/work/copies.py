@@ -105,8 +105,8 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
     ended = [
         copy_ended(made.body, each.to, each.state, each.reason) for each in results.values() if each.reason
     ][:1]
-    ended += (crossing_ended(made.body, form.member, owner) for owner in owners_withdrawn(core, made))
-    allowed = not ended and not any(found.values())
+    withdrawn = owners_withdrawn(core, made, form.member)
+    allowed = not ended and not withdrawn and not any(found.values())
     record = released(core.holdings, made, form.member)
     if record is None and allowed and form.copying:
         approvals = (said.id for each in results.items() for said in approvals_of(*each))
@@ -120,6 +120,7 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
             forget_copies(each, made.body.asset)
     wanted = {name for each in found.values() for name in each.approvals}
     lacks = ended or _lacks(core, made.body, lacked, form.member if results else "")
+    lacks += (crossing_ended(made.body, form.member, owner) for owner in withdrawn)
     return ReleaseAnswer(
         allowed,
         sorted({name for each in found.values() for name in each.needed}),

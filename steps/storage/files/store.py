@@ -224,7 +224,7 @@ class Files(Store):
                     problems += [f"{slot.words()}: {cause.message}" for cause in refused]
             except FileError as exc:
                 problems.append(str(exc))
-        return copied, problems
+        return copied, list(dict.fromkeys(problems))
 
     def _delete_old_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
         """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""

@@ -213,7 +213,7 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
     here.change("north", north.members, IN_REGION + each.format("regional") + free)
     alliance, carrier = Alliance.founded(here, north), north.carrier
     north.pool()
-    north.agree(alliance.id)
+    (agreed,) = north.agree(alliance.id)
 
     def copy_of(*step):
         return ReleaseForm(carrier.make(*step).actuation, "institute.example", copying=True)
@@ -226,6 +226,8 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
     north.members[1].comity("release", "approve", *alliance.inputs, "--to", "*")
     copy = copy_of("regional", "secret_pool")
     eventually(lambda: len(carrier.bridge.releasable(copy).causes) == 2)
+    north.members[1].comity("transition", "withdraw", agreed)
+    eventually(lambda: len(carrier.bridge.releasable(copy).causes) == 3)
     for name, left in (("north", 1), ("alliance", 0)):
         comity("key", "new", key := here.place / f"officer-{name}")
         who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
@@ -235,6 +237,20 @@ def test_one_more_step_of_the_carrier_takes_no_version_past_the_officer_of_its_r
             "release", "approve", "regional", "--key", key, "--credential", credential, "--yes"
         )
         assert (said.count("--coalition"), said.count("--coalition alliance")) == (left, left), said
+    north.agree(alliance.id, "*/**")
     assert carrier.bridge.releasable(copy).allowed
     assert "operator/north" in carrier.says("uses", "regional", "--coalition", "alliance")
     assert carrier.bridge.releasable(copy_of("notes", "regional")).allowed
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_after_an_owner_has_withdrawn_a_result_goes_only_to_those_who_have_its_input(here, is_copied):
+    north, alliance, (agreed,) = carried(here)
+    carrier, to = north.carrier, alliance.institute.name
+    copy = ReleaseForm(carrier.version("regional", "alliance")["actuation"], to, copying=is_copied)
+    carrier.make("pooled", "regional")
+    result = ReleaseForm(carrier.make("notes", "pooled").actuation, to)
+    assert all(carrier.bridge.releasable(each).allowed for each in (copy, result))
+    north.members[1].comity("transition", "withdraw", agreed)
+    eventually(lambda: not carrier.bridge.releasable(copy).allowed)
+    assert carrier.bridge.releasable(result).allowed == is_copied
