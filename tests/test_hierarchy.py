@@ -6,7 +6,7 @@ import cProfile
 
 from msgspec.structs import replace
 
-from benches.hierarchy import Hierarchy
+from benches.hierarchy import LEAF, Hierarchy
 from comity.attestation.authority.authoring import NO_SALT
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Item, ItemClass
@@ -24,6 +24,12 @@ def test_one_result_is_pooled_over_three_levels_and_a_leaf_costs_the_same():
     assert whole.all[0].network.liars
     assert whole.verified(1)[0]
     assert alone.first_leaf() == whole.first_leaf()
+
+
+def test_the_first_leaf_of_the_benchmark_verifies_despite_its_liars_and_lost_messages():
+    leaf = Hierarchy((LEAF,))
+    leaf.pool()
+    assert leaf.verified(1)[0]
 
 
 def partitions(world, name, asset, count, crossings=()):

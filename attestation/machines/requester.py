@@ -33,7 +33,14 @@ from comity.attestation.judgement.tally import (
     left_to_wait_for,
     tally,
 )
-from comity.attestation.machines.gathering import Gathered, attached_to, gather, votes_wait_s, within
+from comity.attestation.machines.gathering import (
+    VOTES_WAIT_S,
+    Gathered,
+    attached_to,
+    gather,
+    votes_wait_s,
+    within,
+)
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pursuit import (
     ENDED,
@@ -83,6 +90,9 @@ NEWS_GAP_S: Final = 1.0
 
 EVIDENCE_WAIT_S: Final = 30.0
 """How long the first ask waits for a device or for vouchers. Otherwise the intent could be permitted without them."""
+
+BETTER_VOTES_S: Final = 3 * VOTES_WAIT_S
+"""How long silent members are asked again if a permit would need a contradicted vote. One lost message is common."""
 
 HURRIES_MAX: Final = 5
 """Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
@@ -336,6 +346,10 @@ class Requester:
                     result = other
                 elif not final:
                     return ()
+                elif silent and now < pursuit.asked_at + BETTER_VOTES_S:
+                    pursuit.waits_until = now + votes_wait_s(pursuit.attached)
+                    again = SendAsk(pursuit.ask.record, pursuit.attached, tuple(sorted(silent)))
+                    return (again, WakeAt(pursuit.waits_until))
             if final or not could_be_more(result, votes, pursuit.ask, pursuit.intent, epoch, silent, doubted):
                 return self._permit(pursuit, result)
             return ()

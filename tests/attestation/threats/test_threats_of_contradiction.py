@@ -306,6 +306,8 @@ def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(ot
             false = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
             vote = world[BOARD].node.write("vote", false, START, subject=vote.header.subject)
         requester.handle(START, VoteArrived(sent.ask.id, vote))
-    requester.handle(START + VOTES_WAIT_S, TimePassed())
+    effects = (each for n in (1, 2, 3) for each in requester.handle(START + n * VOTES_WAIT_S, TimePassed()))
+    again = [(each.ask, each.members) for each in effects if isinstance(each, SendAsk)]
+    assert again == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
     votes = requester.pursuit(intent.id).permit.body.votes
     assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)
