@@ -14,6 +14,7 @@ from comity.attestation.judgement import judge as judgement_module
 from comity.attestation.judgement import tally as tally_module
 from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.tally import full_extents
+from comity.attestation.machines import requester as requester_module
 from comity.attestation.machines import voter as voter_module
 from comity.protocol import outcome as outcome_module
 from comity.protocol.envelope import SignedRecord
@@ -136,6 +137,8 @@ def planted_generous_claim(monkeypatch: pytest.MonkeyPatch) -> None:
         return left if left.mode.rank >= right.mode.rank else original(left, right, full)
 
     monkeypatch.setattr(tally_module, "meet", join)
+    # A requester that waits for votes which agree would hardly ever meet two different ones.
+    monkeypatch.setattr(requester_module, "contradicted", lambda *_: frozenset())
 
 
 def planted_deaf_judgement(monkeypatch: pytest.MonkeyPatch) -> None:

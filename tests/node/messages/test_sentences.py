@@ -59,8 +59,9 @@ def test_causes_defer_where_the_judgement_defers() -> None:
     deferring = {code for code, called, _ in findings() if called == "defer"}
     assert deferring
     said = {page.code for listed in pages().values() for page in listed if page.effect == "defers"}
-    # The requester gives these causes, for votes that are missing or do not count.
+    # The requester gives these causes, for votes and vouchers that are missing or do not count.
     assert said - deferring == {
+        "crossing_lost",
         "no_quorum",
         "owner_departed",
         "owner_silent",
