@@ -138,7 +138,12 @@ def back_to_copy(
 
 def recipients_waited_for(holdings: Holdings, made: AnyRecord) -> list[str]:
     """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
-    said = (each for each in only(Observation, holdings.about(made.id)) if each.body.claim == COPY_WAITS)
+    return recipients(holdings, made, COPY_WAITS)
+
+
+def recipients(holdings: Holdings, made: AnyRecord, claim: str = RELEASED_TO) -> list[str]:
+    """The members, or `EVERYBODY`, that the writer's node names in its records of copies of a version."""
+    said = (each for each in only(Observation, holdings.about(made.id)) if each.body.claim == claim)
     own = (each for each in said if (each.member, each.role) == (made.member, made.role))
     return sorted({str(each.body.parameters.get(MEMBER)) for each in own})
 

@@ -134,7 +134,12 @@ def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: I
     now, keys = core.clock.now(), keys_in(intent, [group])
     if stands_for(owner):
         return stands_for(owner, core.coalition) or keys == vouchers_for(core.holdings, keys, now).keys()
-    wanted = (owner, core.coalition, group.asset, intent.body.purpose, now)
+    return lets_enter(core, owner, group.asset, intent.body.purpose)
+
+
+def lets_enter(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
+    """Whether an owner agrees now, in any coalition of the node, that its data cross into an asset of this one."""
+    wanted = (owner, core.coalition, asset, purpose, core.clock.now())
     return any(lets_cross(each.holdings, *wanted) for each in core.coalitions)
 
 

@@ -22,13 +22,12 @@ from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.aftermath import against
-from comity.attestation.machines.releasing import lets_cross
 from comity.attestation.machines.vouching import Examiner, stated
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
-from comity.node.core.vouching import carried_from, recognitions_in
+from comity.node.core.vouching import carried_from, lets_enter, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.sealing import seals
@@ -344,13 +343,11 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
     if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
         require_periods_known(core)
     outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
-    lacking, now = list[str](), core.clock.now()
+    lacking: list[str] = []
     for owner in sorted(outside) if not core.is_alone else ():
         if stands_for(owner):
             _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
-        elif not any(
-            lets_cross(each.holdings, owner, core.coalition, asset, purpose, now) for each in core.coalitions
-        ):
+        elif not lets_enter(core, owner, asset, purpose):
             lacking.append(owner)
     if lacking:
         owner, *others = lacking

@@ -9,14 +9,14 @@ from weakref import WeakKeyDictionary
 from comity.attestation.judgement.adverse import says_out_of_date
 from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE, deletion, deletions
-from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
+from comity.attestation.machines.releasing import recipients
 from comity.node.client.governance_forms import DeletionAnswer, DeletionForm, OldVersion
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.facts.assets import governs
 from comity.node.facts.versions import held_version, was_in_audit_mode
 from comity.protocol.execution import Actuation, Observation, Verification
-from comity.protocol.verified import VerifiedRecord, only
+from comity.protocol.verified import VerifiedRecord
 
 PAGE: Final = 200
 """Versions of one answer: some tenths of a second of the worker's thread."""
@@ -91,10 +91,7 @@ def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
 def _copied_to(core: Core, made: VerifiedRecord[Actuation]) -> tuple[str, ...]:
     """The recipients in the own records of copies of a version."""
     records = ((core, made), *core.coalitions.twins(core, made))
-    said = (one for each, twin in records for one in only(Observation, each.holdings.about(twin.id)))
-    wanted = (made.member, RELEASED_TO, "observed")
-    copies = (each for each in said if (each.member, each.body.claim, each.header.outcome) == wanted)
-    return tuple(sorted({str(each.body.parameters.get(MEMBER)) for each in copies}))
+    return tuple(sorted({member for each, twin in records for member in recipients(each.holdings, twin)}))
 
 
 def record_deletion(core: Core, form: DeletionForm) -> DeletionAnswer:
