@@ -62,7 +62,9 @@ def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.Ass
         kind = origin.kind()
         # An op of a graph does not have the IO managers of the other ops.
         manager = getattr(context.resources, origin.output.io_manager_key, None)
-        is_held = held.restricts and isinstance(manager, BindsContent) and manager.holds(kind, held.permitted)
+        is_held = (
+            held.restricts and isinstance(manager, BindsContent) and manager.may_hold(kind, held.permitted)
+        )
         if (manager is not None or kind is NoneType) and (text := held.obstacle(kind, is_held=is_held)):
             raise _refused(held, f"{text}. The step does not begin")
 

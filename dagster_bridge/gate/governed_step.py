@@ -352,7 +352,7 @@ class GovernedStep(Course):
                 ]
             elif isinstance(manager, BindsContent):
                 outputs = self._permitted_of(context, key)
-                manager.before_work(self, key, outputs)
+                manager.prepare_step(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
                 place = place_of_output(context, output_name, manager)

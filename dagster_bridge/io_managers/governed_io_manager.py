@@ -7,10 +7,12 @@ it. It parses exactly the content that was hashed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from inspect import signature
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar, cast, overload
 
 import dagster as dg
 from pydantic import Field
@@ -59,6 +61,7 @@ from comity.steps.storage.port import (
     words_of,
 )
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
+from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 C = TypeVar("C")
@@ -115,6 +118,18 @@ class Reader:
         return client_of(self.home)
 
 
+@contextmanager
+def _before_work(key: dg.AssetKey) -> Generator[None]:
+    """Turn the errors of a store into the refusal of an asset."""
+    name = "/".join(key.path)
+    try:
+        yield
+    except UnwritableError as exc:
+        raise WriteRefused(f"{name} is not materialized: {exc}", [exc.cause]) from exc
+    except (FileError, ConfigError) as exc:
+        raise unusable(WriteRefused, f"{name} is not materialized", exc) from exc
+
+
 class GovernedIOManager(dg.ConfigurableIOManager):
     """Keeps tables in a store of versions. A subclass says which store."""
 
@@ -143,8 +158,19 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Whether this IO manager can put back the version before one that was found wrong (see `KeepsVersions`)."""
         return "versioned" if self.versions else "swap"
 
-    def holds(self, kind: type, permitted: PermittedOutput) -> bool:
-        """Whether values of a class may be tables, or tables by partition (see `BindsContent`)."""
+    @overload
+    def holds(self, kind: type, permitted: PermittedOutput) -> bool: ...
+    @overload
+    def holds(self, value: object) -> bool: ...
+    def holds(self, *given: Any, **named: Any) -> bool:
+        """Whether the values of a class, or one value, may be tables or tables by partition."""
+        holds: Callable[..., bool] = self._holds_value if len(given) + len(named) == 1 else self._holds_kind
+        return holds(*given, **named)
+
+    def _holds_value(self, value: object) -> bool:
+        return self.are_tables(value, ()) or isinstance(value, Mapping)
+
+    def _holds_kind(self, kind: type, permitted: PermittedOutput) -> bool:
         from comity.steps.tables.data_frames import Wanted
 
         if issubclass(kind, self._written_kind):
@@ -152,6 +178,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         wanted = Wanted.of(kind, None)
         is_table = wanted.kind is not None or hasattr(kind, "__arrow_c_stream__")
         return is_table or (wanted.by_partition and bool(permitted.partition))
+
+    def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
+        """The gate's call of `holds`. A subclass from before 0.3.0 can judge only values."""
+        judges_values = "value" in signature(self.holds).parameters
+        return self._holds_kind(kind, permitted) if judges_values else self.holds(kind, permitted)
 
     def are_tables(self, value: object, partitions: Sequence[str]) -> bool:
         """Whether a value is kept in the store: a table, or tables by partition (see `BindsContent`)."""
@@ -167,21 +198,38 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         manager: dg.IOManager = PickledValues(instance).manager
         return manager
 
-    def before_work(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
-        """Check that the permitted outputs of an asset can be written (see `BindsContent`).
+    @overload
+    def before_work(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None: ...
+    @overload
+    def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
+    def before_work(self, *given: Any, **named: Any) -> None:
+        """Check that the permitted outputs of an asset can be written, in a step or on a way of working.
 
         Raises:
             WriteRefused: the store has no place for an output, or this version cannot meet an obligation of its permit.
         """
-        name = "/".join(key.path)
-        try:
-            course.require_place(
-                self._store(), [Slot(tuple(key.path), output.partition) for output in outputs]
-            )
-        except UnwritableError as exc:
-            raise WriteRefused(f"{name} is not materialized: {exc}", [exc.cause]) from exc
-        except (FileError, ConfigError) as exc:
-            raise unusable(WriteRefused, f"{name} is not materialized", exc) from exc
+        has_way = "way" in named or any(isinstance(argument, str) for argument in given)
+        check: Callable[..., None] = self._check_way if has_way else self._check_step
+        check(*given, **named)
+
+    def prepare_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
+        """The gate's call of `before_work`. A subclass from before 0.3.0 gets the arguments that it knows."""
+        if "way" in signature(self.before_work).parameters:
+            self.before_work(key, outputs, kept_in(course.answer))
+            self._check_step(course, key, outputs)
+        else:
+            self.before_work(course, key, outputs)
+
+    def _check_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
+        with _before_work(key):
+            slots = [Slot(tuple(key.path), output.partition) for output in outputs]
+            course.require_place(self._store(), slots)
+
+    @as_failures()
+    def _check_way(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
+        with _before_work(key):
+            slots = [Slot(tuple(key.path), output.partition) for output in outputs]
+            self._store().require_place(way, slots, outputs)
 
     @as_failures()
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:

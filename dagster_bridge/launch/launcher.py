@@ -212,6 +212,19 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             raise AttributeError(name)
         return getattr(self._inner, name)
 
+    @property
+    def inner(self) -> RunLauncher[Any]:
+        """The launcher for permitted runs."""
+        return self._inner
+
+    def home(self) -> Path:
+        """The node directory. Raises: ConfigError: none is named; a worker has none."""
+        if not isinstance(place := node_place(self._home), Path):
+            raise ConfigError(
+                f"no node directory is named: set {HOME_VARIABLE}, or `home` of the run launcher"
+            )
+        return place
+
     def register_instance(self, instance: Any) -> None:
         super().register_instance(instance)
         self._inner.register_instance(instance)

@@ -33,7 +33,6 @@ from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
-from comity.steps.permits.obligations import require_known
 from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import InputAsset, finish_recorded
 from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, portions, words_of
@@ -310,15 +309,10 @@ class Course:
             UnwritableError: this version of Comity cannot meet an obligation of the permit.
             ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
         """
-        folder = kept_in(self.answer)
-        store.storage(folder).require_place(*slots)
-        for slot in slots if self.has_permit else ():
-            permitted = self.permitted(slot.name, slot.partition)
-            require_known(permitted.obligations)
-            self.copied_from.update([permitted.asset] * store.makes_copies)
-            self.sealable.update([permitted.asset] * store.seals)
-            if folder == IN_PLACE:
-                store.copies(permitted.asset.partition("/")[0], slot)
+        permitted = [self.permitted(slot.name, slot.partition) for slot in slots if self.has_permit]
+        store.require_place(kept_in(self.answer), slots, permitted)
+        self.copied_from.update(output.asset for output in permitted if store.makes_copies)
+        self.sealable.update(output.asset for output in permitted if store.seals)
 
     def write(
         self, store: Store, tables: Mapping[Slot, object], declared: Callable[[Slot], Declared]

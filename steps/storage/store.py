@@ -6,7 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
+from comity.steps.permits.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.port import Found, Slot, Storage, portions
 from comity.steps.storage.unpromoted import IN_PLACE
@@ -78,6 +80,19 @@ class Store(ABC):
         """
         del member, slot
         return None
+
+    def require_place(self, folder: str, slots: Sequence[Slot], permitted: Sequence[PermittedOutput]) -> None:
+        """Check before the work that some slots could be written, each under its permit if it has one.
+
+        Raises:
+            UnwritableError: this version of Comity cannot meet an obligation of a permit.
+            ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
+        """
+        self.storage(folder).require_place(*slots)
+        for slot, output in zip(slots, permitted, strict=False):
+            require_known(output.obligations)
+            if folder == IN_PLACE:
+                self.copies(output.asset.partition("/")[0], slot)
 
     def is_written(self, value: object) -> bool:
         return isinstance(value, self.written_kind)

@@ -36,7 +36,8 @@ async def test_what_programs_call_is_still_there_and_asks_for_nothing_new() -> N
         # Each part of the surface was measured.
         assert {"comity exec", "comity exec --json", "POST /v1/steps", "request StepForm"} < old.keys()
         assert "comity.dagster_bridge.govern" in names
-        problems = breaks(old, now | python_surface(names))
+        assert "comity.dagster_bridge.GovernedFilesIOManager().before_work" in names
+        problems = breaks(old, now | python_surface(names, old))
         assert not problems, "\n".join([f"programs written against {release.parent.name}:", *problems])
 
 

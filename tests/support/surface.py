@@ -16,6 +16,7 @@ As text, each callable has a line with its name. The lines below it say what it 
 from __future__ import annotations
 
 import dataclasses
+import dis
 import importlib
 import inspect
 import re
@@ -270,8 +271,8 @@ def json_surface() -> Surface:
 def documented(pages: str) -> set[str]:
     """The Python names of pages, and what is asked of them: `comity.node.client.NodeClient().status`.
 
-    A module of which pages import something offers its `__all__`, too. Of a class that is only named, and of the
-    answers of its methods, everything may be asked; otherwise what the code on the pages asks. Names such as
+    A module of which pages import something offers its `__all__`, too. Every public member of a class may be asked
+    for. Of the result of a function, only the members count that the code on the pages uses. Names such as
     `comity.step` need no import.
     """
     code = "\n".join(re.findall(r"```python\n(.*?)```", pages, re.DOTALL))
@@ -282,27 +283,20 @@ def documented(pages: str) -> set[str]:
     }
     named = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
     used = set(re.findall(r"\.([a-z]\w*)", code))
-    paths = _of_package(pages, used)
-    for name in imported | _offered(imported):
-        paths |= {name, *(f"{name}().{each}" for each in _members(_given(_found(name))) & used)}
-    for name in named | _offered(named):
-        value = _found(name)
-        # Whoever calls builds forms, and reads answers.
-        answer = dataclasses.is_dataclass(value) and not name.endswith("Form")
-        paths |= {f"{name}().{each}" for each in _members(value)} if answer or name in named else set()
-        paths |= set() if answer else {name}
-    return paths
-
-
-def _of_package(pages: str, used: set[str]) -> set[str]:
-    """The names of `comity.__all__` if pages show one of them, with the members that pages use or name."""
-    offered = _offered({"comity.step"})
-    if offered.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
-        return set()
-    shown = used | set(re.findall(r"`(?:\w+\.)?(\w+)`", pages))
-    members = {f"{name}().{each}" for name in offered for each in _members(_found(name)) & shown}
+    of_package = _offered({"comity.step"})
+    if of_package.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
+        of_package = set()
     # Programs get these two, and never call them.
-    return offered - {"comity.Step", "comity.Version"} | members
+    called = of_package - {"comity.Step", "comity.Version"} | imported | _offered(imported)
+    paths = set(called)
+    for name in of_package | called | named | _offered(named):
+        value = _found(name)
+        members = _members(value) if isinstance(value, type) else _members(_given(value)) & used
+        paths |= {f"{name}().{member}" for member in members}
+        # Whoever calls builds forms, and reads answers.
+        is_answer = dataclasses.is_dataclass(value) and not name.endswith("Form")
+        paths |= set() if is_answer or name in of_package else {name}
+    return paths
 
 
 def _offered(names: set[str]) -> set[str]:
@@ -312,8 +306,11 @@ def _offered(names: set[str]) -> set[str]:
     }
 
 
-def python_surface(paths: Iterable[str]) -> Surface:
-    """What names are called with. Those that are gone are left out."""
+def python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
+    """What names are called with. Those that are gone are left out.
+
+    A method that takes `*args` for its overloads has the first that serves the old surface, otherwise its first.
+    """
     surface: Surface = {}
     for path in paths:
         name, _, member = path.partition("().")
@@ -324,7 +321,13 @@ def python_surface(paths: Iterable[str]) -> Surface:
         if not member:
             surface[path] = _parameters(value)
         elif member in _members(_given(value)):
-            surface[path] = _parameters(getattr(_given(value), member, None))
+            held = getattr(_given(value), member, None)
+            use: dict[str, set[str]] = {"()" if inspect.isroutine(held) else "value": set()}
+            dispatches = inspect.isfunction(held) and held.__code__.co_flags & inspect.CO_VARARGS
+            overloads = typing.get_overloads(held) if dispatches else ()
+            forms = [_parameters(form) | use for form in overloads or [held]]
+            serving = (form for form in forms if old and not any(_breaks(old[path], form)))
+            surface[path] = next(serving, forms[0])
     return surface
 
 
@@ -343,9 +346,13 @@ def _given(value: Any) -> Any:
 
 
 def _members(of: Any) -> set[str]:
-    """What classes of ours say that an instance has."""
+    """What classes of ours say that an instance has, and what their `__init__` gives it."""
     ours = [each for each in getattr(of, "__mro__", ()) if each.__module__.partition(".")[0] == "comity"]
     names = {name for each in ours for name in (*vars(each), *getattr(each, "__annotations__", ()))}
+    for kind in ours:
+        made = vars(kind).get("__init__")
+        stored = dis.get_instructions(made) if inspect.isfunction(made) else ()
+        names |= {step.argval for step in stored if step.opname == "STORE_ATTR"}
     return {name for name in names if not name.startswith("_")}
 
 
