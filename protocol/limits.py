@@ -182,6 +182,8 @@ NOTES_MAX: Final = 128
 """Notes in one frame: more than the nodes of a coalition."""
 COSIGNED_WITHIN_S: Final = 300
 """A node keeps a cosignature only if its time is so near to the node's clock."""
+COSIGNED_AHEAD_S: Final = 30
+"""A cosignature counts only if its time is no further ahead of the node's clock, or of the report that holds it."""
 LATE_S: Final = 600
 """A record is late if it states a time so long before that of a checkpoint that lacks it.
 

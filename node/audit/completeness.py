@@ -29,7 +29,7 @@ from comity.node.audit.verdict import Late, Log, Verdict, Witness
 from comity.node.store.history import Heading, Stored
 from comity.protocol.control import number_in
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.limits import ASK_PAST_S, LATE_S
+from comity.protocol.limits import ASK_PAST_S, COSIGNED_AHEAD_S, LATE_S
 from comity.protocol.toml_values import date_of
 
 _ROWS: Final = """
@@ -220,7 +220,11 @@ class _Reading:
         """Say who has cosigned, and who should have."""
         verdict, total = self.verdict, sum(self.stated.logs.values())
         seen: dict[str, Witness] = {}
-        for mark in sorted(self.marks, key=lambda each: (each.place, each.at)):
+        latest = self._audit.made + COSIGNED_AHEAD_S
+        for name in sorted({mark.witness.name for mark in self.marks if mark.witness and mark.at > latest}):
+            self._except(f"A cosignature of {name} is dated after this report, and confirms nothing.")
+        dated = (mark for mark in self.marks if mark.at <= latest)
+        for mark in sorted(dated, key=lambda each: (each.place, each.at)):
             if (key := mark.witness) is not None:
                 member = self._keys.members.get(key, "")
                 since = min(mark.at, seen[str(key)].since) if str(key) in seen else mark.at

@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
-from comity.node.audit.rows import Row
+from comity.node.audit.rows import FOUND_NO_FILE, Row
 
 _FINDING: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
 """An entry of `found_since`, with the beginning of the version's id."""
@@ -30,6 +30,8 @@ class OldVersions:
             if row.outcome in _HAD and any(each.startswith(version) for each in row.versions):
                 self._made[version] = row.asset, row.member
                 self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
+                if row.outcome == "deleted" and row.recipient and FOUND_NO_FILE not in row.text:
+                    self._did["copied_copy"].add(version)
                 self._had[version].update([row.recipient] * (row.outcome == "copied"))
 
     def lines(self) -> list[tuple[str, str, str, str, str]]:
@@ -42,8 +44,8 @@ class OldVersions:
             had = sorted(
                 {"every member" if each == "*" else each for one in versions for each in self._had[one]}
             )
-            gone, own = versions & self._did["deleted_copy"], len(versions & self._did["deleted"])
-            copied = versions & self._did["copied_copy"] | gone
+            copied = versions & self._did["copied_copy"]
+            gone, own = copied & self._did["deleted_copy"], len(versions & self._did["deleted"])
             copies = f"{len(gone)} of {len(copied)}" if copied else "none known"
             files = f"{own} of {len(versions)}" + f", says {writer}" * bool(own)
             found.append((asset, str(len(versions)), ", ".join(had), copies, files))

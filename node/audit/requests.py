@@ -21,7 +21,7 @@ from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEM
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
-from comity.node.audit.rows import UNSEEN, Row, Texts
+from comity.node.audit.rows import FOUND_NO_FILE, UNSEEN, Row, Texts
 from comity.node.client.engine_types import enforced, not_allowed
 from comity.node.client.look_forms import LOOKED
 from comity.node.store.history import Stored
@@ -461,7 +461,7 @@ def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
         row.approved_by = in_order(map(past.approver, matter.approvals()))
     elif outcome == "deleted":
         is_own, files = said.body.parameters.get("place") == STORE, said.body.parameters.get("files")
-        did = f"deleted its files ({files})" if files else "found no file of it left"
+        did = f"deleted its files ({files})" if files else FOUND_NO_FILE
         row.recipient, row.own_word = "" if is_own else EVERYBODY, f"Only {header.member} says so."
         row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
     elif outcome == "looked":

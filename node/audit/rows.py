@@ -37,6 +37,9 @@ _OF_RESULTS: Final = {
     "result_declined": "{who} declined a copy of {version} for {to}.",
 }
 
+FOUND_NO_FILE: Final = "found no file of it left"
+"""In the text of a deletion that does not show that there ever was a file."""
+
 
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """A row is a decision or an answer on one asset of a request, or a copy for a partner.

@@ -31,7 +31,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.execution import Observation
 from comity.protocol.governance import NodeCertificate
-from comity.protocol.limits import COSIGNED_WITHIN_S
+from comity.protocol.limits import COSIGNED_AHEAD_S, COSIGNED_WITHIN_S
 from comity.protocol.outcome import Parameter
 
 log = structlog.get_logger("comity.node")
@@ -278,7 +278,9 @@ class OwnLog:
         if not found:
             return "its answer has no valid cosignature of its key"
         key, at, line = found[0]
-        if abs(at - self._clock.now()) > COSIGNED_WITHIN_S:
+        if at > self._clock.now() + COSIGNED_AHEAD_S:
+            return f"its clock is more than {COSIGNED_AHEAD_S} seconds ahead of this node's"
+        if at < self._clock.now() - COSIGNED_WITHIN_S:
             return f"its clock differs from this node's by more than {COSIGNED_WITHIN_S} seconds"
         if size < self.size and self._clock.now() >= self._whole_at + 2 * SIGN_EVERY_S:
             # A new time on an old checkpoint would make the records after it look late. The next checkpoint has them.

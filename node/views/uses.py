@@ -122,11 +122,18 @@ def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed
 
 
 def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]]:
-    """The copies that partners got of a version, each with its time, the partner, and its record."""
+    """The copies that partners got of a version, each with its time, the partner, and its first record.
+
+    A restored node can record a copy again before a partner sends the first record back.
+    """
+    first: dict[str, tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = row.read(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
-            yield row.at, str(body.parameters.get(MEMBER, "")), body
+            member = str(body.parameters.get(MEMBER, ""))
+            if member not in first or row.at < first[member][0]:
+                first[member] = row.at, member, body
+    return iter(first.values())
 
 
 def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
@@ -438,20 +445,25 @@ def _add_old(rows: dict[str, OutOfDate], core: Core, version: bytes, period: Per
     copied = {member for each, i in records for _, member, _ in _copies(each, i)}
     readers = ((each, row) for each, i in records for row in each.store.at_places(each.store.readers([i])))
     had = {row.member for each, row in readers if row.kind != "intent" or may_have_run(each, row)}
-    gone = {
-        p
-        for p in (EXCHANGE, STORE)
-        if any(deletions(each.holdings, i, made.member, p) for each, i in records)
-    }
+    in_exchange, in_store = (
+        [
+            record
+            for holder, twin in records
+            for record in deletions(holder.holdings, twin, made.member, place)
+        ]
+        for place in (EXCHANGE, STORE)
+    )
+    # A restored node also looks for copies that it may have forgotten, and signs that it found none.
+    was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
     asset, none = made.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
     found = rows.setdefault(
         asset, cast("OutOfDate", {"asset": asset, "member": made.member, "had": [], **none})
     )
     found["had"] = sorted({*found["had"], made.member, *copied, *had})
     found["versions"] += 1
-    found["copied"] += bool(copied) or EXCHANGE in gone
-    found["copies_deleted"] += EXCHANGE in gone
-    found["deleted"] += STORE in gone
+    found["copied"] += was_copied
+    found["copies_deleted"] += was_copied and bool(in_exchange)
+    found["deleted"] += bool(in_store)
 
 
 @dataclass(frozen=True, slots=True)

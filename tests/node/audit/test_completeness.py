@@ -259,8 +259,9 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
         assert found(comity("verify", changed, "--json", status=1).json, words)
 
 
-def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path) -> None:
+def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path, monkeypatch) -> None:
     copy = clinic.copy(place)
+    monkeypatch.setattr(sources, "now", lambda: int(time.time()) + 2 * LATE_S)
     (earlier,) = set(clinic.first.parent.glob("report-*")) - {clinic.first}
     copy.cosigned(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
     folder, said = copy.audit()
@@ -272,6 +273,15 @@ def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path)
     copy = clinic.copy(place, again)
     copy.cosigned(int(time.time()) + LATE_S - 60)
     assert copy.audit()[1]["log"]["late"] == []
+
+
+def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(clinic: Clinic, place: Path) -> None:
+    for ahead, counts in ((0, True), (120, False)):
+        copy = clinic.copy(place)
+        copy.cosigned(int(time.time()) + ahead)
+        log = copy.audit()[1]["log"]
+        assert (OUTSIDE.name in [witness["name"] for witness in log["witnesses"]]) == counts
+        assert any("dated after this report" in text for text in log["exceptions"]) != counts
 
 
 def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, place: Path, monkeypatch) -> None:

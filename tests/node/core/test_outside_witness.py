@@ -135,6 +135,7 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
         (lambda text: (200, witness.cosignature(f"{text}more\n")), "no valid cosignature"),
         (lambda text: (200, extended(text)), "no valid cosignature"),
         (lambda text: (200, witness.cosignature(text, -86_400)), "clock differs"),
+        (lambda text: (200, witness.cosignature(text, 120)), "seconds ahead"),
     ]
     with capture_logs() as lines:
         async with running(home) as house:

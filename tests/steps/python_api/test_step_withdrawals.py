@@ -15,10 +15,22 @@ import comity
 import command_line
 from comity.dagster_bridge import partner_assets, partner_sensor
 from comity.node.client import NodeError
-from comity.node.client.governance_forms import DeletionForm
+from comity.node.client.governance_forms import DeletionForm, ReleaseForm
+from comity.node.clock import SystemClock
 from s3_server import bucket, s3_server
 from scripted import copy, files, make
-from studies import INSTITUTE, NORTH, Member, clinic_and_institute, eventually, on, policy, studies
+from studies import (
+    INSTITUTE,
+    NORTH,
+    Member,
+    backup,
+    clinic_and_institute,
+    eventually,
+    on,
+    policy,
+    restore,
+    studies,
+)
 
 RELEASED, GONE = f"{NORTH}/released", b"Bo_zq"
 RULE = on(
@@ -89,7 +101,9 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkey
         assert copy(RELEASED, "pooled", **theirs).versions[0].rows == 2
 
         had = [INSTITUTE, NORTH]
-        expected = {RELEASED: (2, had, 2, 2, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
+        assert old(north, RELEASED)[RELEASED] == (2, ["*", *had], 2, 2, 2)
+        # The partner knows only of the copy that was there to delete.
+        expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
         assert old(institute, RELEASED) == expected
         eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
         assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
@@ -170,3 +184,35 @@ def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(tmp
         assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
         assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
         assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
+
+
+def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        north, _ = clinic_and_institute(here, RULE)
+        kept = comity.Files("north", format="csv", exchange="shared")
+        ours = {"home": north.home, "store": kept}
+        withdraw(ours)
+        make("released", **ours)
+        copied = make("released", **ours).versions[0].record
+        file, second = backup(north), SystemClock().now()
+        release = ReleaseForm(copied, INSTITUTE, copying=True)
+        lost = north.bridge.releasable(release).record
+        (record,) = (each for each in north.records("study", "observation") if each.id.hex() == lost)
+        eventually(lambda: SystemClock().now() > second)
+        restore(here, north, file)
+        north.comity("node", "restore", "--confirm")
+        # The node records the same copy again, and then gets its first record back.
+        assert north.bridge.releasable(release).record != lost
+        north.reader("study").submit_record(record.encoded())
+        assert len(north.comity("uses", "released", "--coalition", "study")["copies"]) == 1
+
+        withdraw(ours, GONE.decode())
+        Path("shared").mkdir()
+        kept = comity.Files("north", format="csv", exchange={INSTITUTE: "shared"})
+        assert kept.copy_approved(north.bridge) == ([], [])
+        assert north.bridge.out_of_date("exchange") == []
+        assert old(north, RELEASED)[RELEASED][:4] == (2, [INSTITUTE, NORTH], 1, 1)
+        north.comity("audit", "--out", "report", "--coalition", "study")
+        page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
+        assert re.search(rf"{RELEASED} +2 .* 1 of 1 +0 of 2", page)
