@@ -48,6 +48,8 @@ class Edition(enum.IntEnum):
 
     Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
     Authors and reviewers of code follow from signed records. A coalition can recognise another."""
+    FIFTH = 5
+    """A version that is sealed, or whose copy waits for its own approval, has a salted digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,17 @@ BOUNDS: Final = {
     Edition.SECOND: _WIDE,
     Edition.THIRD: _WIDE,
     Edition.FOURTH: _WIDE,
+    Edition.FIFTH: _WIDE,
 }
+CHANGES: Final = {
+    Edition.FIFTH: (
+        (
+            "New versions that are sealed or under each_version get a salted digest, which confirms no guess. Steps of"
+            " earlier releases can neither write nor read them."
+        ),
+    ),
+}
+"""What changes for the people of a coalition that upgrades to an edition, without any change of its policies."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -439,6 +439,7 @@ class Content(Form, frozen=True):
 
     `bound_by` says what `digest` covers: None for the bytes, `table` for a table in whatever form its store keeps it,
     `value` for another value. With `nothing` no digest binds the content, and `digest` is that of zero bytes.
+    With `salted`, only a holder of the bytes and their salt can compute `digest` (`salts.py`).
     """
 
     digest: Digest
@@ -447,6 +448,7 @@ class Content(Form, frozen=True):
     rows: Natural = 0
     columns: Columns = ()
     bound_by: Literal["nothing", "table", "value"] | None = None
+    salted: bool = False
 
 
 class Metering(Form, frozen=True):

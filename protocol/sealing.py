@@ -1,8 +1,8 @@
 """Sealed versions: the frame of their files, their keys, and the bytes that are signed to get a key.
 
     heading     `MAGIC`, two bytes with the length of a `Heading`, and the `Heading`: the context of the encryption
-    ciphertext  Cobblestone-256 of C2SP
-    ending      the SHA-256 and the size of the plaintext, so that a store tells its versions apart without a key
+    ciphertext  Cobblestone-256 of C2SP: the plaintext, and then the salt of its digest if it has one
+    ending      the digest and the size of the plaintext, so that a store tells its versions apart without a key
 
 Spec: docs/spec/sealing.md.
 """

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
-from comity.protocol.encoding import Form, decode
+import msgspec
+
+from comity.protocol.encoding import Form, decode, encode
+from comity.protocol.errors import DecodeError
 from comity.protocol.frames import RecordBytes
 from comity.protocol.identifiers import Digest
+from comity.protocol.salts import CONTENT_SALT_BYTES
 
 SIDECAR_BYTES_MAX: Final = 1_048_576
 """A sidecar holds one certificate: some ten records of a few kilobytes."""
 
 
 class Sidecar(Form, frozen=True):
-    """The actuation that vouches for the bytes, and its certificate."""
+    """The actuation that vouches for the bytes, and its certificate. `salt` is that of bytes in clear."""
 
     actuation: Digest
     records: tuple[RecordBytes, ...]
+    salt: (
+        Annotated[bytes, msgspec.Meta(min_length=CONTENT_SALT_BYTES, max_length=CONTENT_SALT_BYTES)] | None
+    ) = None
 
 
 def decode_sidecar(data: bytes) -> Sidecar:
@@ -26,3 +33,21 @@ def decode_sidecar(data: bytes) -> Sidecar:
         DecodeError: the data is not a sidecar.
     """
     return decode(data, Sidecar, SIDECAR_BYTES_MAX)
+
+
+def salt_in(sidecar: bytes) -> bytes:
+    """The salt in a sidecar; empty if it has none, or cannot be read."""
+    try:
+        return decode_sidecar(sidecar).salt or b""
+    except DecodeError:
+        return b""
+
+
+def with_salt(sidecar: bytes, salt: bytes) -> bytes:
+    """A sidecar with a salt, or without any if `salt` is empty. Bytes that are no sidecar stay as they are."""
+    try:
+        before = decode_sidecar(sidecar)
+    except DecodeError:
+        return sidecar
+    after = msgspec.structs.replace(before, salt=salt or None)
+    return sidecar if after == before else encode(after)

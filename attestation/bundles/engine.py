@@ -28,6 +28,7 @@ _RELEASED: Final = {
     bytes.fromhex("0c4d864b6295807d41ca21173aa42b8f24efcb9d3dce6b8fa80fba16c155e35b"): Edition.FIRST,
     bytes.fromhex("c994ec159152df0ed37a72004b6b29620476d3b2412ee781e5b6ce6161385ceb"): Edition.SECOND,
     bytes.fromhex("19d82c3ed28e48a98ac015fd32522990290271129ab5aca60a2752f83962864d"): Edition.THIRD,
+    bytes.fromhex("1701ed005089f7d1465bbb6a5278032c8532392665d7a0ad58bbd9d1f47e9b37"): Edition.FOURTH,
 }
 """The ids that earlier editions had when they were released. They only say which id to compute first."""
 

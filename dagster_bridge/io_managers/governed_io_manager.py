@@ -326,7 +326,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if found.sealed is not None:
             return Measured(found.digest, found.size, found.media_type, seal=found.sealed[0].seal)
         table: Any = store.parsed(found, partners=asset.partners)
-        return Measured(found.digest, found.size, found.media_type, len(table), column_names(table))
+        return Measured(
+            found.digest, found.size, found.media_type, len(table), column_names(table), salted=found.salted
+        )
 
     def _store(self) -> Store:
         """The store that the options describe."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import hashlib
 import io
 import pickle
+import secrets
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from comity.node.client import TermForm
+from comity.protocol.salts import CONTENT_SALT_BYTES, salted
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, refusing
 from comity.steps.storage.disk.sealed_files import sealed_in, sealing
@@ -26,7 +28,8 @@ def sealed_value(step: Course, value: object) -> object:
     if not step.has_sealed:
         return value
     plain, sealed = pickle.dumps(value), io.BytesIO()
-    sealing(plain, hashlib.sha256(plain).hexdigest(), *step.own_key())(sealed)
+    salt = secrets.token_bytes(CONTENT_SALT_BYTES)
+    sealing(plain, salted(hashlib.sha256(plain).hexdigest(), salt), *step.own_key(), salt)(sealed)
     return SealedValue(sealed.getvalue())
 
 

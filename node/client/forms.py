@@ -323,6 +323,8 @@ class StepAnswer:
     """The whole ids of the permitted outputs that have to be written sealed."""
     sealed_inputs: list[str] = field(default_factory=list[str])
     """The whole ids of the inputs of a permitted step that are known to be sealed."""
+    salted: list[str] = field(default_factory=list[str])
+    """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
 
     @property
     def waits_for(self) -> list[TermForm]:
@@ -402,6 +404,8 @@ class ReadForm:
     realm: str = ""
     """The realm of the version, if `intent` is empty. If this is empty too, it is the realm of runs that name no
     credential."""
+    knows_salts: bool = False
+    """Set by `NodeClient.read`. A reader of an earlier release cannot verify a salted version, and is told so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -472,6 +476,8 @@ class ActuationForm:
     """The columns in which the store was seen to keep values of earlier runs. They must not lose a class."""
     seal: bytes = b""
     """The seal in the heading that came with the start, if the version was written sealed."""
+    salted: bool = False
+    """Whether `digest` is salted. The node keeps no salt."""
 
 
 @dataclass(frozen=True, slots=True)

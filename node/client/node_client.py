@@ -14,6 +14,7 @@ import os
 import shlex
 import time
 import urllib.parse
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
@@ -258,7 +259,7 @@ class NodeClient:
 
     def read(self, form: ReadForm) -> ReadAnswer:
         """Have the node verify an input's bytes before you deserialise them."""
-        return self._post("/v1/reads", form, ReadAnswer)
+        return self._post("/v1/reads", replace(form, knows_salts=True), ReadAnswer)
 
     def launch(self, form: LaunchForm) -> LaunchAnswer:
         """Ask for the steps of a run before it is launched. This waits up to `form.wait_s` seconds for decisions."""

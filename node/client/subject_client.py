@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 import urllib.parse
 from collections.abc import Iterator
 from typing import Final
@@ -27,14 +28,16 @@ PART_BYTES: Final = 2 * 1_048_576
 """Bytes of an index in one request. In base64 they are less than the node takes."""
 
 
-def send_index(client: NodeClient, start: str, partition: str, subjects: Subjects) -> str:
+def send_index(
+    client: NodeClient, start: str, partition: str, subjects: Subjects, *, salted: bool = False
+) -> str:
     """Make the index of a version, and have the node keep it. Returns its digest.
 
     Raises:
         NodeError: the node does not keep it.
     """
     given = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
-    index = index_of(subjects, given.salt, bytes.fromhex(given.key))
+    index = index_of(subjects, given.salt, bytes.fromhex(given.key), secrets.token_hex(16) * salted)
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), PART_BYTES):
         part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])

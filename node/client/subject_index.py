@@ -60,6 +60,8 @@ class Heading(msgspec.Struct, frozen=True, omit_defaults=True):
     check: str
     pseudonyms: bool = False
     spellings: bool = False
+    nonce: str = ""
+    """Random in the index of a salted version. Otherwise two versions of a list could have the same digest."""
 
 
 def subject_text(value: object) -> str | None:
@@ -107,7 +109,7 @@ def keyed(key: bytes, text: str) -> bytes:
     return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
 
 
-def index_of(subjects: Subjects, salt: str, key: bytes) -> bytes:
+def index_of(subjects: Subjects, salt: str, key: bytes, nonce: str = "") -> bytes:
     """The index of a version, under the key that the node has derived from `salt`."""
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # A longer index cannot be a list.
@@ -115,7 +117,9 @@ def index_of(subjects: Subjects, salt: str, key: bytes) -> bytes:
     others = set(map(plain_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
     entries = [keyed(key, text) for text in subjects.texts]
     entries += (keyed(key, text)[:LISTED_BYTES] + SPELLING for text in others)
-    heading = msgspec.json.encode(Heading(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings))
+    heading = msgspec.json.encode(
+        Heading(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings, nonce)
+    )
     return heading + b"\n" + b"".join(sorted(entries))
 
 

@@ -207,6 +207,8 @@ class MadeVersion(KnownOfVersion, PermittedAs):
     """The columns of the table."""
     media_type: str
     """The media type of the data."""
+    salted: bool
+    """Whether the digest is salted. Then it is not the SHA-256 of the bytes."""
     intent: str
     """The id of the intent."""
     permit: str

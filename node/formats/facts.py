@@ -130,12 +130,12 @@ def governance(
 
 
 def file_digest(content: Content) -> str:
-    """The SHA-256 of a version's file in hex; empty if its digest is of something else.
+    """The SHA-256 of a version's file in hex; empty if its digest is salted, or of something else.
 
     Under the first edition only the media type says that a digest is of a table, a value or a folder.
     """
     is_file = content.bound_by is None and not content.media_type.startswith("application/vnd.comity.")
-    return content.digest.hex() if is_file else ""
+    return content.digest.hex() if is_file and not content.salted else ""
 
 
 @dataclass(frozen=True, slots=True)

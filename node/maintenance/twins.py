@@ -192,6 +192,7 @@ def _form_of(made: Actuation, other: _Share, start: str) -> ActuationForm:
         pseudonym_keys=list(made.pseudonym_keys),
         signature=made.signature,
         seal=made.seal or b"",
+        salted=content.salted,
     )
 
 
@@ -222,7 +223,9 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         content = made.intent, made.start, made.asset, made.digest, made.size, made.media_type
         causes, has_passed = list(map(cause_form, said.body.checks)), said.header.outcome == "passed"
         actuations.discard_twin(
-            other.core, DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed)
+            other.core,
+            DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed),
+            salted=made.salted,
         )
         _written(other.core, "actuation", made.asset)
 

@@ -192,6 +192,7 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         "made_at": made.header.at,
         "bound": body.content.bound_by != "nothing",
         "digest": body.content.digest.hex(),
+        "salted": body.content.salted,
         "size": body.content.size,
         "rows": body.content.rows,
         "columns": list(body.content.columns),

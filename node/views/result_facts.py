@@ -12,6 +12,7 @@ from comity.attestation.policy.releases import EVERYBODY
 from comity.node.client.look_forms import ResultDetails
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
+from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.entitlements import author_of, credentials_for
 from comity.node.facts.looks import classes_to_look, results_of, why_ended
 from comity.node.facts.results import Made, Result, results_in
@@ -22,6 +23,7 @@ from comity.node.store.head_names import filed_as
 from comity.node.views import request_words as words
 from comity.node.views.request_changes import code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
+from comity.protocol.editions import Edition
 from comity.protocol.execution import Intent
 
 
@@ -43,6 +45,7 @@ def result_details(core: Core, name: str) -> ResultDetails:
         "Result": [
             f"Version {body.generation} of {words.assets([body.asset])}{part}: {rows}{body.content.size:,} bytes.",
             *_newer(core, made),
+            *_guessable(core, made),
         ],
         "Who gets it": [_recipient(core, each) for each in results],
         "Purpose": [words.name(state.purpose)] if state else [],
@@ -68,6 +71,14 @@ def _newer(core: Core, made: Made) -> Iterator[str]:
     newest = next((each.made.body.generation for each in results if each.state == "waiting"), 0)
     if newest > made.body.generation:
         yield f"A newer version waits: version {newest}."
+
+
+def _guessable(core: Core, made: Made) -> Iterator[str]:
+    if made.body.content.salted:
+        return
+    yield "Its digest is not salted: every member can confirm a guess at its content, also if you decline."
+    if core.holdings.edition < Edition.FIFTH:
+        yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
 
 
 def _everybody(core: Core) -> str:

@@ -17,6 +17,7 @@ from comity.node.client.engine_types import is_in_engine
 from comity.node.client.look_forms import Look, Stored
 from comity.node.client.runner_forms import Opened, RunnerSettings
 from comity.protocol.errors import ConfigError
+from comity.protocol.salts import salted
 from comity.protocol.spelling import assets_as_written
 from comity.steps.course.reading import KeyOf
 from comity.steps.engines import table as engine_table
@@ -33,6 +34,7 @@ from comity.steps.storage.disk.asset_folder import (
     read_own,
     read_whole,
     results_folder,
+    salt_beside,
 )
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_in
@@ -119,7 +121,8 @@ def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | 
             for each in (results_folder(place) / version.digest, place, *kept_versions(place)):
                 with contextlib.suppress(OSError, FileError):
                     sealed = sealed_in(each, file := OpenFile(each))
-                    if sealed is None and file.size == version.size and file.digest() == version.digest:
+                    is_candidate = sealed is None and file.size == version.size
+                    if is_candidate and salted(file.digest(), salt_beside(each)) == version.digest:
                         return file
                     if (
                         sealed is not None

@@ -21,6 +21,7 @@ from comity.node.client import (
 )
 from comity.node.client.forms import FailureForm
 from comity.protocol.sealing import Heading
+from comity.protocol.sidecar import with_salt
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
@@ -445,7 +446,8 @@ class Course:
             if copies is not None:
                 is_whole = version.prepared.parts is None and not version.output.sealed
                 data = version.prepared.data if is_whole else None
-                version.copied = copies.make(self.client, version.actuation, data, version.sidecar)
+                sidecar = with_salt(version.sidecar, version.prepared.salt_beside)
+                version.copied = copies.make(self.client, version.actuation, data, sidecar)
 
         versions.commit(store.storage(folder), new, self._worked_ms(), promoted)
 

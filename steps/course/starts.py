@@ -195,7 +195,9 @@ class BegunOutput:
         """
         if found.subjects is None or self.answer.way == "dry_run":
             return found
-        index = send_index(self.client, self.start.start, self.permitted.partition, found.subjects)
+        index = send_index(
+            self.client, self.start.start, self.permitted.partition, found.subjects, salted=found.salted
+        )
         return replace(found, subjects=None, index=index)
 
     def actuation(
@@ -211,6 +213,7 @@ class BegunOutput:
             dataset=found.dataset,
             subjects=found.index,
             seal=found.seal,
+            salted=found.salted,
             older_columns=list(found.older_columns),
             pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
         )

@@ -90,6 +90,8 @@ def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
         for version in versions:
             for heading, key in version.output.sealed.items():
                 version.prepared = store.to_seal(version.prepared, heading, key)
+            if version.permitted.asset in version.output.answer.salted:
+                version.prepared = store.to_salt(version.prepared)
             version.staged = store.stage(version.slot, version.prepared)
 
 

@@ -109,6 +109,8 @@ class Measured:
     """As in `ActuationForm`."""
     seal: bytes = b""
     """As in `ActuationForm`."""
+    salted: bool = False
+    """As in `ActuationForm`."""
 
 
 UNBOUND: Final = Measured(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
@@ -127,7 +129,7 @@ class Found(Generic[C]):
     """A version as it was read, once, with its sidecar. `C` is its content in the store's own form.
 
     Attributes:
-        digest: SHA-256 (hex) of its bytes, or of the form that stands for them.
+        digest: SHA-256 (hex) of its bytes, or of the form that stands for them. If `salted`, the salted digest.
         where: its place, for people.
         recovered: this read has put the version in place.
         rows: the number of rows in its record, if it was verified.
@@ -145,6 +147,7 @@ class Found(Generic[C]):
     recovered: bool = False
     rows: int | None = None
     actuation: str = ""
+    salted: bool = False
     sealed: tuple[Heading, Callable[[bytes], C]] | None = field(default=None, compare=False)
 
 
@@ -232,6 +235,10 @@ class Storage(ABC, Generic[P, S]):
         """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
         del prepared, key
         raise FileError(f"this store cannot seal {heading.asset}")
+
+    def to_salt(self, prepared: P) -> P:
+        """A prepared table that gets a salted digest. A store that has no place for a salt leaves it as it is."""
+        return prepared
 
     @abstractmethod
     def stage(self, slot: Slot, prepared: P) -> S:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
+import hmac
 import re
 import sys
 import tomllib
@@ -379,6 +380,14 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
     for input_id in made.body.get("inputs", []):
         used = bundle.find(input_id, "actuation")
         need(used and used.header["outcome"] == "promoted", "input_not_promoted", made)
+
+
+def is_content(content: dict[str, Any], data: bytes, salt: bytes = b"") -> bool:
+    """Whether some bytes, with the salt that lies beside them, are a content (sealing.md section 5)."""
+    digest = hashlib.sha256(data).digest()
+    if content.get("salted"):
+        digest = hmac.digest(salt, digest, "sha256") if len(salt) == 32 else b""
+    return bool((digest, len(data)) == (content["digest"], content["size"]))
 
 
 def is_signed_by(key: bytes, body: dict[str, Any]) -> bool:

@@ -239,7 +239,7 @@ FORM_TABLES = """
         attestation?:digest transitions?:digest[0-64] subjects?:digest
         pseudonym_keys?:short[0-2] signature?:bytes{0-4096} seal?:bytes{40-40}
     Content: digest:digest size:natural media_type:short rows?:natural columns?:column[0-10000]
-        bound_by?:=nothing|table|value
+        bound_by?:=nothing|table|value salted?:boolean
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural
     Verification: checks?:Cause[0-64]
     Transition: type:=cross|release|trust asset:pattern not_before:time not_after:time purpose?:short

@@ -31,6 +31,7 @@ from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Content
 from comity.protocol.governance import OwnerPolicy
+from comity.protocol.salts import salted
 from made_evidence import nitro
 from next_epochs import after_a_ballot
 from stories import Pooled, permit_of, roots_of
@@ -278,6 +279,18 @@ def test_rules_of_an_owner_are_bounded_in_bytes(
     data = of_owner_policy(rules)
     monkeypatch.undo()
     assert both_say(data, ROOTS, letter) == ("record_unreadable" if beyond else "verified")
+
+
+def test_the_reader_and_the_product_salt_a_digest_as_the_vector_does() -> None:
+    vector = json.loads((HERE.parent / "vectors/salted.json").read_text(encoding="utf-8"))
+    data, salt, digest = (bytes.fromhex(vector[name]) for name in ("plaintext", "test_only_salt", "digest"))
+    assert salted(vector["sha256"], salt) == vector["digest"]
+    content = {"digest": digest, "size": len(data), "salted": True}
+    assert [reader.is_content(content, data, given) for given in (salt, b"", bytes(32))] == [
+        True,
+        False,
+        False,
+    ]
 
 
 TEXTS = json.loads((HERE.parent / "vectors" / "texts.json").read_text(encoding="utf-8"))

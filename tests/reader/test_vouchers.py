@@ -169,8 +169,11 @@ def test_both_catch_a_quorum_that_lies(story, reason, lie):
     assert both_say(story.upper, story.lied(**lie(story))) == (reason, "judgement_differs")
 
 
-def test_the_permits_of_the_conformance_vectors_have_the_right_flags():
-    data = resources.files("comity.attestation.bundles").joinpath("conformance-4.bundle").read_bytes()
+@pytest.mark.parametrize("edition", [4, 5])
+def test_the_permits_of_the_conformance_vectors_have_the_right_flags(edition):
+    data = (
+        resources.files("comity.attestation.bundles").joinpath(f"conformance-{edition}.bundle").read_bytes()
+    )
     coalition = reader.read_bundle(data).coalition
     bundle = reader.verified(data, coalition, 0, coalition)
     permits = [record for record in bundle.records.values() if record.kind == "permit"]

@@ -12,6 +12,7 @@ from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.facts import sealing
 from comity.node.intents.work import keys
+from comity.protocol.editions import Edition
 from comity.protocol.execution import ShareRelease
 from comity.protocol.frames import KeysFrame
 from comity.protocol.sealing import keys_subject
@@ -19,7 +20,7 @@ from comity.steps.node_access import attesting_client
 from made_tpm import ROOT, MadeTpm
 from scripted import copy
 from sealed_study import RELEASED, SEALED, keys_for, sealed_study, table
-from studies import EAST, INSTITUTE, NORTH, REFUSED, SOUTH, eventually, on, studies
+from studies import EAST, INSTITUTE, NORTH, REFUSED, SOUTH, eventually, founding_in, on, studies
 
 STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
 
@@ -200,7 +201,9 @@ def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
 
 
 def test_files_with_the_same_plaintext_stand_in_unless_their_version_has_ended(here):
-    study = sealed_study(here)
+    """Only before the fifth edition. From it on, no two sealed versions have the same digest."""
+    with founding_in(Edition.FOURTH):
+        study = sealed_study(here)
     north, copied = study.north, study.shared / f"{RELEASED}.parquet"
     first, old = study.release(), copied.read_bytes()
     study.release(publish=[])

@@ -19,7 +19,7 @@ from comity.protocol.sealing import MAGIC
 from comity.steps.storage.files import in_place
 from dagster_runs import failure
 from scripted import copy, files, make
-from sealed_study import CLEAR, MARKER, RELEASED, SEALED, in_clear, sealed_study, table
+from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, in_clear, sealed_study, table
 from studies import INSTITUTE, NORTH, eventually, on, studies
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
@@ -28,9 +28,6 @@ AUTOMATION = "automation/dagster"
 SMALL = "".join(
     on(asset, '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")')
     for asset in ("drafts/groups", "groups")
-)
-EACH_VERSION = (
-    '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
 )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import duckdb
@@ -20,7 +19,6 @@ from agents import agent, serving
 from comity.node.client import NodeError
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.client.memory_folder import MEMORY_VARIABLE
-from comity.node.coalition import founding
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.protocol.editions import Edition
@@ -29,7 +27,7 @@ from ports import free_ports
 from s3_server import bucket, s3_server
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, Study, in_clear, keys_for, sealed_study, table
-from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, on, policy, restore, studies
+from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, founding_in, on, policy, restore, studies
 
 WITHDRAWALS = on(
     "cohort",
@@ -176,12 +174,11 @@ def test_a_rollback_a_preview_a_worker_and_a_large_table_stay_sealed(here, monke
     assert in_clear(here.place) == []
 
 
-def test_a_study_of_an_older_edition_gets_no_ciphertext(here, monkeypatch):
+def test_a_study_of_an_older_edition_gets_no_ciphertext(here):
     study = Study(here, here.member(NORTH), here.member(INSTITUTE))
     here.found("home", [study.north], SEALED)
-    for name in ("engine_id", "vectors_digest"):
-        monkeypatch.setattr(founding, name, partial(getattr(founding, name), Edition.THIRD))
-    here.found("study", [study.north, study.institute], IN_STUDY)
+    with founding_in(Edition.THIRD):
+        here.found("study", [study.north, study.institute], IN_STUDY)
     study.north.comity("node", "backup", study.backup)
     make("patients", table(), **study.of(study.north))
     with pytest.raises(comity.StepRefused, match="comity coalition upgrade --coalition study"):

@@ -101,6 +101,7 @@ async def make(
         media_type=media_type,
         rows=1,
         columns=output.columns,
+        salted=output.asset in answer.salted,
     )
     made = await house.ask(lambda client: client.actuate(form))
     return made.sidecar

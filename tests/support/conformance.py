@@ -146,6 +146,7 @@ def build(edition: Edition) -> Bundle:
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
         *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
         *((_reviews, _vouched) if edition >= Edition.FOURTH else ()),
+        *((_salted,) if edition >= Edition.FIFTH else ()),
         _epochs,
     )
     for part in parts:
@@ -522,6 +523,14 @@ def _unbound(telling: _Telling) -> None:
         made = institute.actuate(permit_of(world, institute.intent(f"plain/{name}")), content=nothing)
         telling.ask(institute.intent("plain/next", inputs=(made.id,), run=name))
         telling.ask(north.intent("plain/next", inputs=(made.id,), run=name))
+
+
+def _salted(telling: _Telling) -> None:
+    """An input of another member with a salted digest. It binds the content, although no voter can compute it."""
+    world, institute = telling.world, telling.world[INSTITUTE]
+    content = Content(digest=sha256(b"salted"), size=12, media_type="text/csv", rows=1, salted=True)
+    made = institute.actuate(permit_of(world, institute.intent("plain/salted")), content=content)
+    telling.ask(world[NORTH].intent("plain/of_salted", inputs=(made.id,), run="salted"))
 
 
 def _begun_together(telling: _Telling) -> None:

@@ -20,6 +20,9 @@ RELEASED = f"{NORTH}/released"
 ASSETS = {"*/patients": "health/raw", "*/released": "health", "*/drafts/**": "health", "*/**": "open"}
 CLEAR = policy(ASSETS)
 SEALED = 'sealed = ["health"]\n' + CLEAR
+EACH_VERSION = (
+    '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
+)
 
 
 def table(number: int = 1) -> pd.DataFrame:

@@ -12,10 +12,12 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
 import trio
 from structlog.testing import capture_logs
 
@@ -31,10 +33,12 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
+from comity.node.coalition import founding
 from comity.node.home.home import Home
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.run import HomeContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
+from comity.protocol.editions import Edition
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import KINDS
 from command_line import comity
@@ -129,7 +133,9 @@ class Member:
             form = ActuationForm(
                 answer.intent, started.start, each.asset, digest, size, "text/csv", each.partition
             )
-            made[each.asset.partition("/")[2]] = self.bridge.actuate(replace(form, columns=each.columns))
+            made[each.asset.partition("/")[2]] = self.bridge.actuate(
+                replace(form, columns=each.columns, salted=each.asset in answer.salted)
+            )
         return made
 
     def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
@@ -285,6 +291,15 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
             defects = [line for line in defects if line["event"] not in expected]
             assert not failures, failures
             assert not defects, defects
+
+
+@contextmanager
+def founding_in(edition: Edition) -> Generator[None]:
+    """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
+    with pytest.MonkeyPatch.context() as patched:
+        for name in ("engine_id", "vectors_digest"):
+            patched.setattr(founding, name, partial(getattr(founding, name), edition))
+        yield
 
 
 def backup(member: Member) -> Path:

@@ -149,7 +149,7 @@ def upgrade(
     """Draft a configuration version (epoch) that uses the newest judgement rules of this release.
 
     First install this release on the nodes of all members: an older node cannot vote under the new configuration
-    version. Until then all nodes judge by the old rules, and no vote is lost. The new rules allow larger steps.
+    version. Until then all nodes judge by the old rules, and no vote is lost. The draft says what the new rules change.
 
     With --ballots, this is the last configuration version that needs all signatures. After it, a quorum of the
     members signs a change, and their nodes choose it within seconds. So one silent or unwilling member does not stop

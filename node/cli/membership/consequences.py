@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
+from comity.attestation.bundles.engine import ENGINES
 from comity.node.cli.terminal.words import counted
 from comity.node.client import NodeError
 from comity.node.client.problems import first_of
@@ -15,6 +16,7 @@ from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.tolerance import tolerance
 from comity.node.coalition.view import policies_of
 from comity.node.signing.hand import Hand
+from comity.protocol.editions import CHANGES, engine_for
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Epoch
@@ -48,12 +50,21 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
         said += ["No node has to be upgraded.", *renewals]
     else:
         said.append("No node has to be upgraded or restarted.")
+    said += _changes(before, after)
     if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
         said.append(
             "The newcomers read these rules and all records, and vote on every step that the rules cover. To keep "
             "assets internal, found a further coalition with them instead: comity coalition new"
         )
     return said + newly_shared(hand, file) + departures(hand, file)
+
+
+def _changes(before: Epoch, after: Epoch) -> list[str]:
+    """The sentences about the editions that a draft upgrades to."""
+    if after.engines == before.engines:
+        return []
+    old, new = (engine_for(epoch.engines, ENGINES)[1] for epoch in (before, after))
+    return [change for edition, changes in CHANGES.items() if old < edition <= new for change in changes]
 
 
 def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:

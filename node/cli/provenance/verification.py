@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from dataclasses import asdict
 from pathlib import Path
@@ -25,6 +26,7 @@ from comity.node.client.engine_types import ENGINE_TABLE
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ConfigError
+from comity.protocol.salts import salted
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
@@ -140,6 +142,8 @@ def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) 
         )
     if not made["bound"]:
         raise ConfigError(f"{made['asset']} has no content hash, so no file can be compared")
+    if made.get("salted"):
+        digest = salted(digest, _salt_beside(file, made["asset"]))
     if (made["digest"], made["size"]) == (digest, size):
         return found["target"], []
     message = (
@@ -147,6 +151,19 @@ def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) 
         f" {made['size']} with {made['digest'][:16]}"
     )
     return found["target"], [TermForm("content_changed", {"asset": made["asset"]}, message=message)]
+
+
+def _salt_beside(file: Path, asset: str) -> bytes:
+    """Return the salt in the sidecar of a file. Without it, the file cannot be told from a changed one."""
+    from comity.protocol.sidecar import SIDECAR_BYTES_MAX, salt_in
+
+    sidecar = Path(f"{file}.comity")
+    with contextlib.suppress(OSError), sidecar.open("rb") as opened:
+        if salt := salt_in(opened.read(SIDECAR_BYTES_MAX)):
+            return salt
+    raise ConfigError(
+        f"{asset} has a salted digest, and no salt is in {sidecar}: name a file in clear that has its sidecar"
+    )
 
 
 def _digest_of(file: Path) -> tuple[str, int]:

@@ -50,6 +50,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, together
 from comity.node.facts import answers
 from comity.node.facts.assets import asset_id
+from comity.node.facts.salting import Permitted, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.unnamed_runs import is_apart
 from comity.node.intents.deciding import filing, meet
@@ -166,15 +167,18 @@ def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
 
 
 def _with_sealed(met: StepAnswer, decided: Sequence[meet.Decided]) -> StepAnswer:
-    """The answer with the outputs that any of their coalitions seals, and the inputs that need keys."""
-    outputs, inputs = set[str](), set[str]()
+    """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
+    outputs, inputs, step = set[str](), set[str](), list[Permitted]()
     for each in decided:
         intent, permit = each.pursuit.intent, each.pursuit.standing_permit
         if permit is not None:
+            step.append((each.core, intent, permit))
             outputs.update(one.group.asset for one in sealed_outputs(each.core, intent.body, permit.body))
             read = inputs_permitted(each.core, intent, permitted_classes(intent.body, permit.body.claims))
             inputs.update(made.body.asset for holder, made in read if is_sealed(holder, made))
-    return replace(met, sealed=sorted(outputs), sealed_inputs=sorted(inputs))
+    return replace(
+        met, sealed=sorted(outputs), sealed_inputs=sorted(inputs), salted=sorted(salted_outputs(step))
+    )
 
 
 def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnswer:

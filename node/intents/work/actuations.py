@@ -9,7 +9,8 @@ Spec: docs/spec/crossing.md section 4.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import hmac
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -34,6 +35,7 @@ from comity.node.facts.permit_use import (
     require_nothing_adverse,
     require_within,
 )
+from comity.node.facts.salting import Permitted, hides_discarded, needs_salt
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import Linked, deciders_of
@@ -43,10 +45,12 @@ from comity.node.messages.terms import cause_of
 from comity.node.store.rows import Withheld
 from comity.protocol.column_classes import column_key
 from comity.protocol.editions import Edition, excess
+from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.extracts import source_of
+from comity.protocol.salts import salted as salted_digest
 from comity.protocol.sealing import SECRET_ID_BYTES, salt_of
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
@@ -69,8 +73,8 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
             record is the answer again.
 
     Raises:
-        Refused: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`, `adverse_held`, `lineage_wrong`; nothing
-            is recorded then.
+        Refused: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`, `adverse_held`, `lineage_wrong`,
+            `salt_needed`; nothing is recorded then.
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
@@ -85,12 +89,45 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
         started = _starts(each, its, first, form)
         twins[each] = [replace(v, intent=its.hex(), start=_start_of(started, v.partition)) for v in forms]
     counts = (_count_recordable(each, listed, repeats=repeats) for each, listed in twins.items())
+    _require_salt(
+        {first: forms[0]} | {core: listed[0] for core, listed in twins.items()}, forms, repeats=repeats
+    )
     made = _recorded(first, forms[: min(counts, default=len(forms))], repeats=repeats)
     for each, listed in twins.items():
         left = listed[: len(made)]
         while left:
             del left[: len(_recorded(each, left, repeats=repeats))]
     return replace(made[0], also=made[1:])
+
+
+def _step_of(forms: Mapping[Core, ActuationForm | DiscardForm]) -> tuple[list[Permitted], str]:
+    """The step of a request in each of its coalitions, and its asset. Raises: Refused: `start_unknown`."""
+    begun = {core: _begun(core, form) for core, form in forms.items()}
+    step = [(core, intent, permit) for core, (_, _, permit, intent) in begun.items()]
+    return step, next(iter(begun.values()))[0]
+
+
+def _require_salt(
+    first: Mapping[Core, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
+) -> None:
+    """Refuse versions of one asset with a plain digest that would give them away.
+
+    Args:
+        first: the request for the first of them, in each coalition.
+    """
+    if all(form.salted or form.bound_by == "nothing" for form in forms):
+        return
+    step, asset = _step_of(first)
+    if not needs_salt(step, asset):
+        return
+    # Other reasons come first, and a request may have been answered before the rule held.
+    versions = _recordable(step[0][0], forms, repeats=repeats)
+    if any(version.held is None for version in versions):
+        raise Refused(
+            "salt_needed",
+            f"{asset} is sealed or under each_version, and its digest is not salted: members could confirm a guess",
+            hint="return a table, upgrade Comity in the step's environment, and run the step again",
+        )
 
 
 def _deciders(core: Core, form: ActuationForm | DiscardForm) -> Linked:
@@ -292,18 +329,27 @@ def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardA
     for each, its in others:
         started = _start_of(_starts(each, its, first, form), form.partition)
         forms[each] = replace(form, intent=its.hex(), start=started)
-    records = {each: _discard_records(each, asked, repeats=repeats) for each, asked in forms.items()}
+    if salted := hides_discarded(*_step_of(forms)):
+        # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
+        salt = hmac.digest(
+            first.identity.author.salt_key, encode(["discard", form.start, form.partition]), "sha256"
+        )
+        digest = salted_digest(id_in_form(form.digest, "digest").hex(), salt)
+        forms = {holder: replace(asked, digest=digest) for holder, asked in forms.items()}
+    records = {
+        each: _discard_records(each, asked, repeats=repeats, salted=salted) for each, asked in forms.items()
+    }
     stored = [_discarded(each, *signed) for each, signed in records.items()]
     return stored[0]
 
 
-def discard_twin(core: Core, form: DiscardForm) -> None:
+def discard_twin(core: Core, form: DiscardForm, *, salted: bool) -> None:
     """Record in one coalition a discard that another one has recorded.
 
     Raises:
         Refused: as `discard`.
     """
-    _discarded(core, *_discard_records(core, form, repeats=False))
+    _discarded(core, *_discard_records(core, form, repeats=False, salted=salted))
 
 
 def _discarded(core: Core, staged: SignedRecord, said: SignedRecord) -> DiscardAnswer:
@@ -313,7 +359,9 @@ def _discarded(core: Core, staged: SignedRecord, said: SignedRecord) -> DiscardA
     return DiscardAnswer(actuation=staged.id.hex(), verification=said.id.hex())
 
 
-def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[SignedRecord, SignedRecord]:
+def _discard_records(
+    core: Core, form: DiscardForm, *, repeats: bool, salted: bool
+) -> tuple[SignedRecord, SignedRecord]:
     """The actuation and the verification of a discard. Nothing is written.
 
     Raises:
@@ -327,7 +375,7 @@ def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[S
         if is_same and (verdicts := verdicts_on(core, record)):
             return record.record, verdicts[0].record
     described = form.digest, form.size, form.media_type, form.partition, form.rows
-    content = ActuationForm(form.intent, form.start, form.asset, *described)
+    content = ActuationForm(form.intent, form.start, form.asset, *described, salted=salted)
     staged = _actuation(core, _Version(content, asset, started, permit, intent), "staged")
     checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
     try:
@@ -387,6 +435,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
             rows=form.rows,
             columns=tuple(map(column_spelled, form.columns)),
             bound_by=_bound_by(core, form),
+            salted=form.salted,
         ),
         metering=Metering(
             authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms

@@ -100,6 +100,11 @@ def _verified(core: Core, form: ReadForm, digest: bytes, wanted: bytes, pointed:
     if (actuation.body.asset, actuation.body.partition) != (asset, form.partition):
         return _of_another(actuation.body, asset, form.partition)
     content = actuation.body.content
+    if content.salted and not form.knows_salts:
+        message = (
+            f"{asset} has a salted digest, which this step cannot verify: upgrade Comity in its environment"
+        )
+        return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
     if content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size):
         changed, keys = _changed(core, form, actuation, pointed), list(actuation.body.pseudonym_keys)
         return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
@@ -124,6 +129,7 @@ def _changed(
         parameters["partition"] = body.partition
     parameters |= {"generation": body.generation, "run": run_behind(core, wanted.body).run}
     message = f"the bytes of {words} are not those that {wanted.member} made: {_version_words(core, wanted)}"
+    message += ". Its digest is salted, so its file also needs its sidecar" * body.content.salted
     cause = TermForm("content_changed", parameters, message=message)
     beside = core.holdings.get(pointed, Actuation)
     if beside is None:

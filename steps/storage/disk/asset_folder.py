@@ -8,6 +8,7 @@
     .versions/<file>.<number>[.comity]                                    earlier versions, as many as configured
     .versions/<file>.<number>.back                                        an empty file: that version was rolled back
     .results/<file>/<digest>                                              a version that waits, or was approved last
+    <staged file or result>.salt                                          the salt of a file that has no sidecar
 
 No part of an asset's key begins with `partition=`, so a partition and an asset below never share a file. Long names of
 partitions are several parts of the path (`file_names`). In `.next` and `.versions`, a digest stands for a long name.
@@ -39,6 +40,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.salts import CONTENT_SALT_BYTES
+from comity.protocol.sidecar import salt_in, with_salt
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     checked_part,
@@ -64,6 +67,7 @@ from comity.steps.storage.disk.large_files import (
     Written,
     copy_of,
     opened_large,
+    under_salt,
 )
 from comity.steps.storage.disk.locks import (
     LOCK_ENDING,
@@ -72,6 +76,7 @@ from comity.steps.storage.disk.locks import (
     is_left,
     lock_of,
     part_of,
+    salt_of,
     take_away,
 )
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
@@ -228,7 +233,7 @@ class AssetFolder:
         except OSError as exc:
             raise FileError(f"{target} cannot be written: {exc.strerror}") from exc
 
-    def stage(self, path: Path, data: bytes | Written) -> tuple[Path, WriterLock]:
+    def stage(self, path: Path, data: bytes | Written, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs.
 
         Raises:
@@ -241,8 +246,11 @@ class AssetFolder:
         except OSError as exc:
             raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
         try:
+            if salt:
+                self.write(salt_of(beside), salt, through=part_of(beside))
             self.write(beside, data, through=part_of(beside))
         except BaseException:
+            salt_of(beside).unlink(missing_ok=True)
             lock.release()
             raise
         return beside, lock
@@ -292,7 +300,7 @@ class AssetFolder:
                 self._finish(path)
 
     def put_back(self, path: Path, digest: str) -> bool:
-        """Put a kept version with these bytes (SHA-256, hex) and its sidecar back in place. Returns whether it is kept.
+        """Put a kept version with a digest (hex) and its sidecar back in place. Returns whether it is kept.
 
         The versions after it are rolled back. They are kept as well, but do not count among the others.
 
@@ -333,8 +341,27 @@ class AssetFolder:
             if newest and newest.digest == digest and (there is None or there.heading != newest.heading):
                 kept.unlink(missing_ok=True)
             if not kept.exists() and (found := version_with(path, digest)) is not None:
+                self.keep_salt(kept, found.salt, like=found.path)
                 self._link(found.path, kept)
                 flush_folder(kept.parent)
+
+    def keep_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
+        """Put the salt of a version beside its file, or remove it from there if `salt` is empty.
+
+        Args:
+            like: the file whose rights the salt gets, if the version is not at `path` yet.
+
+        Raises:
+            FileError, OSError: the disk refuses.
+        """
+        if (sidecar := _sidecar_at(path)) is not None:
+            if salt_in(sidecar) != salt:
+                self.write(sidecar_of(path), with_salt(sidecar, salt))
+        elif salt:
+            self.write(salt_of(path), salt)
+            take_rights(salt_of(path), like or path, self._least)
+        if not salt:
+            salt_of(path).unlink(missing_ok=True)
 
     def _finish(self, path: Path) -> bool:
         moved = False
@@ -367,7 +394,7 @@ class AssetFolder:
             take_rights(source, path, self._least)
             with contextlib.suppress(FileNotFoundError):
                 replace(source, target)
-        lock_of(beside).unlink(missing_ok=True)
+        take_away(beside)
         flush_folder(path.parent)
 
     def _has(self, path: Path, sidecar: bytes) -> bool:
@@ -404,6 +431,7 @@ class AssetFolder:
         else:
             sidecar_of(beside).unlink(missing_ok=True)
             beside.unlink(missing_ok=True)
+        salt_of(beside).unlink(missing_ok=True)
 
     def _kept(self, path: Path, number: int) -> Path:
         folder = path.parent / VERSIONS_FOLDER
@@ -623,7 +651,18 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
 
 def read_whole(path: Path) -> ReadFile | SealedFile | None:
     """Read a version into memory. A sealed one stays on disk until it is opened. Raises as `read_file`."""
-    return sealed_at(path) or read_file(path)
+    if (sealed := sealed_at(path)) is not None:
+        return sealed
+    file = read_file(path)
+    return file and under_salt(file, salt_beside(path))
+
+
+def salt_beside(path: Path) -> bytes:
+    """The salt of a version in clear; empty if it has none. Raises as `read_file`."""
+    if (sidecar := _sidecar_at(path)) is not None:
+        return salt_in(sidecar)
+    file = read_file(salt_of(path), CONTENT_SALT_BYTES)
+    return file.data if file is not None else b""
 
 
 def read_sidecar(path: Path) -> bytes | None:
@@ -652,5 +691,5 @@ def read_own(path: Path) -> VersionFile | None:
     # If a large file cannot be read, `read_file` says why.
     with contextlib.suppress(OSError):
         if (opened := opened_large(path)) is not None:
-            return LargeFile(path, opened, opened.digest())
-    return read_file(path)
+            return under_salt(LargeFile(path, opened, opened.digest()), salt_beside(path))
+    return read_whole(path)

@@ -9,10 +9,11 @@ import stat
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import BinaryIO, Final, Self, TypeAlias
+from typing import BinaryIO, Final, Self, TypeAlias, TypeVar
 
+from comity.protocol.salts import salted
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
 
 FILE_BYTES_MAX: Final = 4 * 1_073_741_824
@@ -28,11 +29,12 @@ Written: TypeAlias = Callable[[BinaryIO], None]
 
 @dataclass(frozen=True, slots=True)
 class ReadFile:
-    """The bytes of a file with their SHA-256 (hex), read once."""
+    """The bytes of a file with their digest (hex), read once. It is their SHA-256, unless it has a `salt`."""
 
     path: Path
     data: bytes
     digest: str
+    salt: bytes = field(default=b"", repr=False)
 
     @property
     def size(self) -> int:
@@ -51,11 +53,12 @@ class ReadFile:
 
 @dataclass(frozen=True, slots=True)
 class LargeFile:
-    """A file with its SHA-256 (hex). It stays open, so a version that replaces it makes no difference."""
+    """As `ReadFile`. The file stays open, so a version that replaces it makes no difference."""
 
     path: Path
     opened: OpenFile
     digest: str
+    salt: bytes = field(default=b"", repr=False)
 
     @property
     def size(self) -> int:
@@ -88,6 +91,14 @@ class LargeFile:
             OSError: the file cannot be read, or was changed.
         """
         return self.opened.view().read()
+
+
+F = TypeVar("F", ReadFile, LargeFile)
+
+
+def under_salt(file: F, salt: bytes) -> F:
+    """A file that was hashed without a salt, with the digest that it has as a version. The salt may be empty."""
+    return replace(file, digest=salted(file.digest, salt), salt=salt)
 
 
 def opened_large(path: Path) -> OpenFile | None:

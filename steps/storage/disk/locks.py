@@ -151,12 +151,17 @@ def take_away(staged: Path) -> None:
     Raises:
         OSError: the disk refuses.
     """
-    for path in (staged, part_of(staged), lock_of(staged)):
+    for path in (staged, part_of(staged), salt_of(staged), lock_of(staged)):
         path.unlink(missing_ok=True)
 
 
 def lock_of(staged: Path) -> Path:
     return staged.with_name(staged.name + LOCK_ENDING)
+
+
+def salt_of(path: Path) -> Path:
+    """The file with the salt of a version in clear that has no sidecar: a staged one, or a result."""
+    return path.with_name(f"{path.name}.salt")
 
 
 def part_of(staged: Path) -> Path:

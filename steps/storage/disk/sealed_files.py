@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final, TypeAlias
 
 from comity.node.client.key_forms import ciphers
 from comity.protocol.errors import DecodeError
+from comity.protocol.salts import CONTENT_SALT_BYTES
 from comity.protocol.sealing import ENDING, HEADING_BYTES_MAX, MAGIC, Heading, heading_in
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
@@ -19,6 +20,7 @@ from comity.steps.storage.disk.large_files import (
     ReadFile,
     Written,
     copy_of,
+    under_salt,
 )
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
@@ -36,6 +38,11 @@ class SealedFile:
     heading: Heading
     digest: str
     size: int
+
+    @property
+    def salt(self) -> bytes:
+        """No salt lies beside it: the ciphertext has it."""
+        return b""
 
     @property
     def kept(self) -> bytes | Path:
@@ -65,24 +72,35 @@ class SealedFile:
         return plain
 
 
-def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size_max: int) -> ReadFile:
-    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`."""
+def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> ReadFile:
+    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`.
+
+    The bytes after the first `size` are the salt of its digest.
+    """
     from cryptography.exceptions import InvalidTag
 
-    plain = io.BytesIO()
+    plain, salt = io.BytesIO(), bytearray()
+
+    def take(data: bytes) -> None:
+        room = size - hashing.tell()
+        hashing.write(data[:room])
+        salt.extend(data[room:])
+        if len(salt) > CONTENT_SALT_BYTES:
+            raise _changed(path)
+
     try:
         decryptor = ciphers().Cobblestone256Decryptor(key, context)
         with Hashing(plain) as hashing:
             for part in parts:
-                hashing.write(decryptor.update(part))
-                if hashing.tell() > size_max:
-                    raise _changed(path)
-            hashing.write(decryptor.finalize())
+                take(decryptor.update(part))
+            take(decryptor.finalize())
     except (InvalidTag, ValueError):
         raise _changed(path) from None
     except OSError as exc:
         raise FileError(f"{path} cannot be read: {exc.strerror or exc}") from exc
-    return ReadFile(path, plain.getvalue(), hashing.digest)
+    if len(salt) not in (0, CONTENT_SALT_BYTES):
+        raise _changed(path)
+    return under_salt(ReadFile(path, plain.getvalue(), hashing.digest), bytes(salt))
 
 
 VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
@@ -143,8 +161,8 @@ def sealed_at(path: Path) -> SealedFile | None:
     return None
 
 
-def sealing(data: bytes, digest: str, heading: Heading, key: bytes) -> Written:
-    """Writes a plaintext with its SHA-256 (hex) as a sealed file."""
+def sealing(data: bytes, digest: str, heading: Heading, key: bytes, salt: bytes = b"") -> Written:
+    """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
 
     def write(file: BinaryIO) -> None:
         encryptor, whole = ciphers().Cobblestone256Encryptor(key, heading.written()), memoryview(data)
@@ -152,7 +170,7 @@ def sealing(data: bytes, digest: str, heading: Heading, key: bytes) -> Written:
         file.writelines(
             encryptor.update(whole[at : at + PART_BYTES]) for at in range(0, len(whole), PART_BYTES)
         )
-        file.write(encryptor.finalize())
+        file.write(encryptor.update(salt) + encryptor.finalize())
         file.write(ENDING.pack(bytes.fromhex(digest), len(data)))
 
     return write

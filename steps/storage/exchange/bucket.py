@@ -24,8 +24,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
-from comity.steps.storage.disk.large_files import ReadFile, Written
+from comity.steps.storage.disk.large_files import ReadFile, Written, under_salt
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
 from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
@@ -123,7 +124,11 @@ class BucketExchange:
                 files, root = self._opened()
                 data = _received(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
                 sealed = sealed_in(Path(name), data)
-                return sealed or ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), beside
+                if sealed is not None:
+                    return sealed, beside
+                return under_salt(
+                    ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), salt_in(beside)
+                ), beside
         raise FileError(
             f"the bytes of {where} are missing, or were replaced {READS_MAX} times while they were read"
         )

@@ -20,20 +20,21 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
+from comity.protocol.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
+    NEXT_MAX,
     SIDECAR_BYTES_MAX,
     SIDECAR_ENDING,
     AssetFolder,
     read_file,
     read_sidecar,
-    read_whole,
     sidecar_of,
 )
 from comity.steps.storage.disk.file_system import PRIVATE
-from comity.steps.storage.disk.large_files import ReadFile, Written, copy_of
+from comity.steps.storage.disk.large_files import ReadFile, Written, copy_of, under_salt
 from comity.steps.storage.disk.locks import alone_in
-from comity.steps.storage.disk.sealed_files import SealedFile
+from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
@@ -182,14 +183,16 @@ class FolderExchange:
         del bytes_max
         path = self.root / name
         # A partner can change its file at any time, so its bytes, or its plaintext, are held in memory.
-        file = read_whole(path)
+        file = sealed_at(path) or read_file(path)
         if file is None:
             return None
         beside = self.sidecar(name) or b""
-        if digest_in(beside) not in (None, file.digest):
-            coming = read_file(_coming(path, file.digest), SIDECAR_BYTES_MAX)
-            beside = coming.data if coming is not None else beside
-        return file, beside
+        if digest_in(beside) not in (None, _with(file, beside).digest):
+            fitting = (
+                new for new in _all_coming(path, file.digest) if digest_in(new) == _with(file, new).digest
+            )
+            beside = next(fitting, beside)
+        return _with(file, beside), beside
 
     def names(self) -> Iterator[str]:
         return copies_among(self._files(), self.address)
@@ -218,6 +221,19 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
             yield name.removesuffix(SIDECAR_ENDING)
     if next(files, None) is not None:
         log.warning("%s holds more than %d files and folders; the others are left out", address, LISTED_MAX)
+
+
+def _with(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:
+    """A copy with the digest that it has beside a sidecar."""
+    return under_salt(file, salt_in(sidecar)) if isinstance(file, ReadFile) else file
+
+
+def _all_coming(path: Path, digest: str) -> Iterator[bytes]:
+    """The sidecars of copies that are being replaced. The bytes do not tell the name of a salted one."""
+    first = _coming(path, digest)
+    for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_ENDING}"), NEXT_MAX)):
+        if (coming := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
+            yield coming.data
 
 
 def _coming(path: Path, digest: str) -> Path:

@@ -36,7 +36,7 @@ from comity.node.client import (
 from comity.node.client.governance_forms import KeptResults, OldVersion
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.sidecar import decode_sidecar, salt_in, with_salt
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     AssetFolder,
@@ -46,6 +46,7 @@ from comity.steps.storage.disk.asset_folder import (
     version_with,
 )
 from comity.steps.storage.disk.large_files import Written
+from comity.steps.storage.disk.locks import take_away
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
@@ -144,7 +145,11 @@ class PartnerCopies:
             given = given or self._tell_published(client, actuation, exchange)
             with in_turn(self.own, sidecar, data) as content:
                 if content is not None:
-                    self._write(exchange, content, beside or sidecar)
+                    self._write(
+                        exchange,
+                        content,
+                        with_salt(beside or sidecar, b"" if is_sealed else salt_in(sidecar)),
+                    )
                     self._note_result(member, actuation)
         self._note(b"" if refused else None if local else _digest(sidecar))
         try:
@@ -182,7 +187,7 @@ class PartnerCopies:
                         )
                         if not lacking:
                             self._tell_published(client, actuation, exchange)
-                            self._write(exchange, file.content, sidecar)
+                            self._write(exchange, file.content, with_salt(sidecar, file.salt))
                             self._note_result(member, actuation)
                             made = True
                             break
@@ -218,7 +223,7 @@ class PartnerCopies:
                 self._folder().keep_result(self.own, digest)
             for digest in before.difference(said.kept):
                 with contextlib.suppress(OSError):
-                    (results_folder(self.own) / digest).unlink()
+                    take_away(results_folder(self.own) / digest)
         if said.allowed:
             return decoded_sidecar(said.sidecar), ()
         return b"", said.causes or [TermForm("copy_undecided", {"member": member})]

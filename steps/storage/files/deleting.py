@@ -18,7 +18,7 @@ from comity.steps.storage.disk.asset_folder import (
     unfinished,
 )
 from comity.steps.storage.disk.file_system import flush_folder
-from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.locks import alone_in, salt_of
 from comity.steps.storage.port import FileError
 
 Key = tuple[str, str, int]
@@ -70,6 +70,7 @@ class OldFiles:
             if path not in self.results and (doubt := _doubt(path, self)):
                 raise FileError(doubt)
             file.unlink()
+            salt_of(file).unlink(missing_ok=True)
             flush_folder(file.parent)
             return True
 

@@ -18,7 +18,7 @@ from comity.node.client import NodeClient
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation
 from comity.protocol.sealing import MAGIC, Heading, secret_id
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.sidecar import decode_sidecar, salt_in, with_salt
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
     NEXT_FOLDER,
@@ -29,8 +29,8 @@ from comity.steps.storage.disk.asset_folder import (
     beside_sidecars,
     files_below,
     kept_versions,
-    read_file,
     read_sidecar,
+    read_whole,
     results_folder,
     unfinished,
 )
@@ -117,13 +117,17 @@ class Sealer:
             self.done.already += 1
         elif os.path.lexists(path):
             before = path.lstat()
-            if (file := read_file(path)) is None:
+            if not isinstance(file := read_whole(path), ReadFile):
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
                 # It was changed, or written in audit mode. No key would be given for it.
                 raise FileError(f"{path} is in clear, and is not the recorded version: materialize it again")
             _replace(path, before, _sealed(file, made, self.secret))
             self.done.changed += 1
+        else:
+            return
+        # Only now, when the ciphertext has it.
+        AssetFolder(path.parent, shared=False).keep_salt(path, b"")
 
     def _copy(self, bucket: BucketExchange, name: str) -> None:
         made = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
@@ -131,12 +135,15 @@ class Sealer:
         if isinstance(file, SealedFile):
             self.done.already += 1
             bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+            if salt_in(sidecar) and bucket.sidecar(name) == sidecar:
+                # A command was killed between the bytes and their sidecar.
+                bucket.write(name, file.content, with_salt(sidecar, b""))
         elif file is not None and made is not None:
             sealed = _sealed(file, made, self.secret)
             if bucket.sidecar(name) != sidecar:
                 raise FileError(f"{bucket.where(name)} was replaced meanwhile: run the command again")
             # This also deletes the bytes of the version before.
-            bucket.write(name, sealed, sidecar)
+            bucket.write(name, sealed, with_salt(sidecar, b""))
             self.done.changed += 1
 
 
@@ -176,7 +183,7 @@ def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
     heading = Heading(made.asset, secret_id(secret) + bytes.fromhex(file.digest), made.partition)
     sealed = io.BytesIO()
-    sealing(file.data, file.digest, heading, heading.key(secret))(sealed)
+    sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
     again = sealed_in(file.path, sealed.getvalue())
     if again is None or again.opened(heading.key(secret)).data != file.data:
         raise FileError(f"{file.path} does not open after it was sealed, and stays as it is")
@@ -224,6 +231,8 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
                     f"{path} is a copy, which partners could then read without a permit. If you want that, name its"
                     f" folder {member}"
                 )
-            _replace(path, before, file.opened(file.heading.key(secret)).data)
+            plain = file.opened(file.heading.key(secret))
+            AssetFolder(path.parent, shared=False).keep_salt(path, plain.salt)
+            _replace(path, before, plain.data)
             done.changed += 1
     return done

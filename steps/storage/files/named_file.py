@@ -52,7 +52,7 @@ class NamedBytes(NamedTable):
         del declared  # only tables have declarations
         staged.require_unchanged()
         require_whole(permitted)
-        return replace(self.describe(staged), seal=staged.seal)
+        return replace(self.describe(staged), seal=staged.seal, salted=bool(staged.prepared.salt))
 
     def describe(self, staged: StagedFile) -> Measured:
         return Measured(staged.digest, staged.size, self.media_type, 0, ())

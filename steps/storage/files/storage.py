@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import secrets
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.forms import DatasetForm
+from comity.protocol.salts import CONTENT_SALT_BYTES, salted
 from comity.protocol.sealing import MAGIC, Heading
+from comity.protocol.sidecar import with_salt
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
@@ -72,6 +75,7 @@ class PreparedFile:
         beyond: why the bytes are no table within their permit, if that is known before they are staged.
         restricted: what was taken out of a file that the work has written.
         sealed: the heading and the key under which it is staged.
+        salt: of its digest; empty for a plain digest.
     """
 
     data: bytes
@@ -80,6 +84,12 @@ class PreparedFile:
     parts: Written | None = None
     restricted: Restricted | None = None
     sealed: tuple[Heading, bytes] | None = field(default=None, repr=False)
+    salt: bytes = field(default=b"", repr=False)
+
+    @property
+    def salt_beside(self) -> bytes:
+        """The salt that lies beside the file. That of a sealed file is only in its ciphertext."""
+        return self.salt if self.sealed is None else b""
 
     @property
     def size(self) -> int:
@@ -164,9 +174,10 @@ class FormattedFile:
         return self.opened
 
     def found(self, where: str, sidecar: bytes) -> Found[FormattedFile]:
-        file = self.file
+        # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
+        file, sidecar = self.file, with_salt(sidecar, self.file.salt)
         found: Found[FormattedFile] = Found(
-            self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form]
+            self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form], salted=bool(file.salt)
         )
         if not isinstance(file, SealedFile):
             return found
@@ -268,19 +279,22 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def to_seal(self, prepared: PreparedFile, heading: Heading, key: bytes) -> PreparedFile:
         return replace(prepared, sealed=(heading, key))
 
+    def to_salt(self, prepared: PreparedFile) -> PreparedFile:
+        return replace(prepared, salt=secrets.token_bytes(CONTENT_SALT_BYTES))
+
     def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
-        path, data = self.path(slot), prepared.data
+        path, data, salt = self.path(slot), prepared.data, prepared.salt
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
         self.place.finish(path)
         if prepared.sealed is not None:
             return self._staged_sealed(path, prepared, *prepared.sealed)
         if prepared.parts is not None:
-            beside, lock, large = self._staged_in_parts(path, prepared.parts)
+            beside, lock, large = self._staged_in_parts(path, prepared.parts, salt)
             return StagedFile(path, beside, prepared, large.digest, lock, large)
         with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
             hashing = beside_the_disk.submit(hashlib.sha256, data)
-            beside, lock = self.place.stage(path, data)
-            return StagedFile(path, beside, prepared, hashing.result().hexdigest(), lock)
+            beside, lock = self.place.stage(path, data, salt)
+            return StagedFile(path, beside, prepared, salted(hashing.result().hexdigest(), salt), lock)
 
     def _staged_sealed(self, path: Path, prepared: PreparedFile, heading: Heading, key: bytes) -> StagedFile:
         """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
@@ -291,10 +305,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         data = plain.getvalue()
         require_sealable(path, len(data))
         digest = hashing.digest if prepared.parts is not None else hashlib.sha256(data).hexdigest()
-        beside, lock = self.place.stage(path, sealing(data, digest, heading, key))
+        digest = salted(digest, prepared.salt)
+        beside, lock = self.place.stage(path, sealing(data, digest, heading, key, prepared.salt))
         return StagedFile(path, beside, replace(prepared, data=data), digest, lock, None, _state_of(beside))
 
-    def _staged_in_parts(self, path: Path, write: Written) -> tuple[Path, WriterLock, LargeFile]:
+    def _staged_in_parts(self, path: Path, write: Written, salt: bytes) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
         found: list[str] = []
 
@@ -303,9 +318,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 write(cast("BinaryIO", hashing))
             found.append(hashing.digest)
 
-        beside, lock = self.place.stage(path, hashed)
+        beside, lock = self.place.stage(path, hashed, salt)
         try:
-            return beside, lock, LargeFile(beside, OpenFile(beside), found[0])
+            return beside, lock, LargeFile(beside, OpenFile(beside), salted(found[0], salt), salt)
         except OSError as exc:
             lock.release()
             raise FileError(f"{beside} cannot be read: {exc.strerror}") from exc
@@ -349,6 +364,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             names,
             subjects=subjects,
             seal=staged.seal,
+            salted=bool(staged.prepared.salt),
         )
 
     def describe(self, staged: StagedFile) -> Measured:
@@ -356,7 +372,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def promote(self, slot: Slot, staged: StagedFile, sidecar: bytes) -> None:
         del slot
-        if not self.place.promote(staged.path, staged.beside, sidecar):
+        if not self.place.promote(
+            staged.path, staged.beside, with_salt(sidecar, staged.prepared.salt_beside)
+        ):
             raise FileError(f"what was staged for {staged.path} is not there any more")
         staged.lock.release()
 
@@ -367,7 +385,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return (found is not None and found.digest == digest) or self.place.put_back(path, digest)
 
     def discard(self, staged: StagedFile) -> None:
-        staged.beside.unlink(missing_ok=True)
+        take_away(staged.beside)
         staged.lock.release()
 
     def leave(self, staged: StagedFile) -> None:
@@ -401,6 +419,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return read_whole(path) if self.form == "csv" else read_own(path)
 
     def finish(self, slot: Slot, staged: Found[FormattedFile], sidecar: bytes) -> None:
+        sidecar = with_salt(sidecar, staged.content.file.salt)
         if self._only_equals(slot, staged.content.file, sidecar):
             self.sweep(slot, staged)
         elif staged.content.is_left:

@@ -6,9 +6,12 @@ Each value that a rule protects is a marker that occurs nowhere else. So a searc
 from __future__ import annotations
 
 import hashlib
+import hmac
 import re
 from collections import Counter
 from dataclasses import dataclass, field
+
+from comity.protocol.sidecar import salt_in
 
 PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
 PEOPLE = range(6)
@@ -139,7 +142,12 @@ class Oracle:
         if "without_listed" in codes:
             claim(not self.gone(Rules(listed=True)) & {row["note"] for row in new}, "a list")
         if file:
-            claim(hashlib.sha256(file.read_bytes()).hexdigest() == version["digest"], "the digest")
+            digest = hashlib.sha256(file.read_bytes()).digest()
+            if version["salted"]:
+                digest = hmac.digest(
+                    salt_in(file.with_name(f"{file.name}.comity").read_bytes()), digest, "sha256"
+                )
+            claim(digest.hex() == version["digest"], "the digest")
 
     def true_report(self, rows, place):
         """No row of a report calls a column withheld that one of its versions has. No version is in two rows."""

@@ -1,0 +1,330 @@
+"""No digest confirms a guess at a version that is sealed, or whose copy waits for an officer."""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import shutil
+from pathlib import Path
+
+import dagster as dg
+import numpy as np
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+from agents import Holder, agent
+from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.node.client import ActuationForm, DiscardForm, NodeError, ReadAnswer, ReadForm, StartForm
+from comity.node.client.memory_folder import MEMORY_VARIABLE
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Actuation
+from comity.protocol.records import decode_body
+from comity.protocol.sealing import ENDING, MAGIC
+from comity.protocol.sidecar import salt_in
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.exchange.bucket import BucketExchange
+from dagster_runs import failure
+from s3_server import bucket, s3_server
+from scripted import copy, files, make
+from sealed_study import CLEAR, EACH_VERSION, RELEASED, SEALED, sealed_study, table
+from studies import IN_STUDY, eventually, founding_in, on, studies
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+WAITS = CLEAR + EACH_VERSION
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
+    with studies() as running:
+        yield running
+
+
+def holding(secret: bytes, *folders: Path) -> list[str]:
+    """The files that have the beginning of some bytes in their content or name, also in hex."""
+    spellings = secret[:8], secret[:8].hex().encode()
+    return [
+        name
+        for folder in folders
+        for name, data in files(folder).items()
+        if any(spelling in data + name.encode() for spelling in spellings)
+    ]
+
+
+def confirming(guess: bytes, *folders: Path) -> list[str]:
+    return holding(hashlib.sha256(guess).digest(), *folders)
+
+
+def officer_of(member):
+    """Runs `comity release` as a new officer."""
+    held = Holder.new(member, "person").issue("--class", "officer", "--action", "approve", "--asset", "*/**")
+    return lambda *words: member.says("release", *words, "--key", held.key, "--credential", held.credential)
+
+
+def contents(member, coalition="study"):
+    bodies = map(decode_body, member.records(coalition, "actuation"))
+    return [(body.asset.partition("/")[2], body) for body in bodies if isinstance(body, Actuation)]
+
+
+def seen(study, version: str) -> None:
+    """Wait until the institute has the record of a version."""
+    eventually(
+        lambda: version in {record.id.hex() for record in study.institute.records("study", "actuation")}
+    )
+
+
+def killed(monkeypatch, method: str, work, when=lambda *_: True) -> None:
+    """End some work at a call of the store, as a kill would."""
+    original = getattr(AssetFolder, method)
+
+    def ends(self, *given, **named):
+        if when(*given):
+            raise KeyboardInterrupt
+        return original(self, *given, **named)
+
+    with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(AssetFolder, method, ends)
+        work()
+
+
+@pytest.mark.parametrize("form", ["parquet", "csv"])
+def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here, form):
+    study = sealed_study(here, WAITS)
+    north, institute, officer = study.north, study.institute, officer_of(study.north)
+    store, own = study.of(north, format=form)["store"], north.home / f"data/released.{form}"
+
+    def partner_reads():
+        with comity.step(inputs=[RELEASED], **study.of(institute)) as step:
+            return int(step.read(RELEASED)["days"][0])
+
+    versions, guesses, salts = [], [], []
+    for number in (1207, 35, 35):
+        versions.append(study.release(number, format=form, versions=0))
+        guesses.append(own.read_bytes())
+        salts.append(salt_in(Path(f"{own}.comity").read_bytes()))
+    officer("decline", "released", "--version", versions[0], "--reason", "too detailed")
+    assert "not salted" not in (shown := officer("show", versions[1]))
+    assert "Rows shown: 3 of 3" in shown
+    institute.step("pooled", RELEASED)
+    seen(study, versions[2])
+    north.comity("audit", "--out", here.place / "report")
+    for kind in ("in-toto", "prov", "dsse"):
+        north.comity(
+            "lineage", "export", "released", "--out", here.place / kind, "--format", kind, status=None
+        )
+    digest = north.version("released")["digest"]
+    assert digest not in (here.place / "prov").read_text(), "it is not the SHA-256 of a file"
+    assert guesses[1] == guesses[2]
+    assert len({body.content.digest for _, body in contents(north)}) == len(set(salts)) == 3
+    assert [name for guess in guesses for name in confirming(guess, here.place)] == []
+    assert {
+        Path(name).relative_to(north.home).parts[0] for salt in salts for name in holding(salt, here.place)
+    } == {"data"}
+
+    # Only `.results` still has the version in the middle.
+    officer("approve", "released", "--version", versions[1])
+    assert store.copy_approved(north.bridge) == (["released"], [])
+    eventually(institute.bridge.partner_assets)
+    assert partner_reads() == 35
+    copied = study.shared / f"{RELEASED}.{form}"
+    assert copied.read_bytes() == guesses[1]
+    assert [bool(holding(salt, study.shared, institute.home)) for salt in salts] == [False, True, False]
+    assert holding(salts[0], north.home) == [], "a result that is deleted leaves no salt"
+
+    compare = ("verification", "publish", versions[1], "--file")
+    assert institute.comity(*compare, copied)["outcome"] == "passed"
+    assert north.comity(*compare, own, status=1)["outcome"] == "differs"
+    assert "no salt is in" in north.says(*compare, shutil.copy(copied, here.place / "alone"), status=2)
+    copied.write_bytes(guesses[0])
+    with pytest.raises(comity.ReadRefused, match="are not those that"):
+        partner_reads()
+
+
+def test_a_salt_survives_kills_a_rollback_and_sealing_in_place(here, monkeypatch):
+    study = sealed_study(here, WAITS)
+    north, ours, officer = study.north, study.of(study.north), officer_of(study.north)
+    own, copied = north.home / "data", study.shared / f"{RELEASED}.parquet"
+
+    def reads(asset="released"):
+        with comity.step(inputs=[asset], **ours) as step:
+            return step.read(asset)
+
+    def deliver():
+        officer("approve", "released", "--yes")
+        assert ours["store"].copy_approved(north.bridge) == (["released"], [])
+
+    large = pd.DataFrame({"days": np.random.default_rng(1).random(2_500_000)})
+    make("drafts/large", large, **ours)
+    assert north.version("drafts/large")["salted"]
+    assert len(reads("drafts/large")) == len(large)
+    shutil.rmtree(own / "drafts")
+
+    killed(monkeypatch, "promote", lambda: study.release(1))
+    assert reads().equals(table(1))
+    assert not list(own.glob(".next/*.salt"))
+    first, wrong = north.version("released")["actuation"], study.release(2)
+    north.comity("verification", "publish", wrong, "--failed")
+    eventually(lambda: north.version("released")["actuation"] == first)
+    assert reads().equals(table(1))
+
+    study.release(3)
+    deliver()
+    assert study.pool().equals(table(3))
+    study.release(4)
+    killed(monkeypatch, "write", deliver, lambda path, *_: path == Path(f"{copied}.comity"))
+    assert study.pool().equals(table(4))
+    assert ours["store"].copy_approved(north.bridge) == (["released"], [])
+
+    before = files(own)
+    salts = {salt_in(data) for name, data in before.items() if name.endswith(".comity")}
+    here.change("study", [north, study.institute], SEALED + EACH_VERSION)
+    for place in (own, study.shared):
+        assert north.comity("key", "seal", place)["problems"] == []
+    assert [name for salt in salts for name in holding(salt, own, study.shared)] == []
+    assert confirming(before[str(own / "released.parquet")], own, study.shared) == []
+    assert copy("released", "summary", **ours).versions
+    north.comity("key", "unseal", own)
+    assert before.items() <= files(own).items()
+    assert reads().equals(table(4))
+
+
+def test_a_bucket_gets_the_salt_only_beside_the_plaintext(here):
+    study = sealed_study(here, WAITS)
+    officer = officer_of(study.north)
+    with s3_server() as options:
+        exchange = BucketExchange(bucket(options, "salted").address, options)
+        shared = {"exchange": exchange.address, "exchange_options": options}
+        for number, policy in enumerate((None, SEALED + EACH_VERSION)):
+            if policy:
+                here.change("study", [study.north, study.institute], policy)
+            study.release(number, **shared)
+            officer("approve", "released", "--yes")
+            study.of(study.north, **shared)["store"].copy_approved(study.north.bridge)
+            assert bool(salt_in(exchange.sidecar(f"{RELEASED}.parquet"))) == (not policy)
+            theirs = study.of(study.institute, **shared)
+            with comity.step(inputs=[RELEASED], outputs=["pooled"], **theirs) as step:
+                assert step.read(RELEASED).equals(table(number))
+                step.write("pooled", table())
+
+
+def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, monkeypatch):
+    listed = on(
+        "summary", '@mode("restrict") @reason("no") @obliges("without_listed(column=name, list=drafts/no)")'
+    )
+    study = sealed_study(here, rules=listed)
+    north, ours, own = study.north, study.of(study.north), study.north.home / "data"
+    study.release(35)
+    make(comity.Asset("drafts/days", partition="2026"), table(), **study.of(north, format="csv"))
+    for _ in range(2):
+        make(comity.Asset("drafts/no", subject="name"), table(), **ours)
+    assert len({body.subjects for name, body in contents(north) if name == "drafts/no"}) == 2
+
+    monkeypatch.chdir(here.place)
+    Path("step.toml").write_text(
+        f'step = "count"\n[outputs.b]\nasset = "drafts/count"\nfile = "{own}/count.txt"\nformat = "file"\n'
+        'media_type = "text/plain"\n'
+    )
+    script = 'printf 35 >"$COMITY_OUTPUT_B"'
+    command_line.comity(
+        "exec", "--intent", "step.toml", "--home", north.home, "--", "sh", "-c", script, status=0
+    )
+
+    assert agent(north).call("make", asset="drafts/names", sql="SELECT name FROM released")["version"]
+    extracts = [data for name, data in files(tmp_path).items() if name.endswith(".parquet")]
+    assert extracts
+
+    @dg.op
+    def count() -> int:
+        return 35
+
+    @dg.op
+    def rows(number: int) -> pd.DataFrame:
+        return table(number)
+
+    @dg.graph_asset
+    def patients() -> pd.DataFrame:
+        return rows(count())
+
+    resources = {"io_manager": GovernedFilesIOManager(base=str(own))}
+    defs = dg.Definitions([patients], resources=resources)
+    govern(defs, home=north.home, purpose="study", code_root=Path(__file__).parent)
+    dg.materialize([patients], resources=resources)
+
+    opened = shutil.copytree(own, tmp_path / "opened")
+    north.comity("key", "unseal", opened)
+    plain = [data for name, data in files(opened).items() if name.endswith((".parquet", ".csv", ".txt"))]
+    assert b"35" in plain
+    for guess in (*plain, *extracts, pickle.dumps(35)):
+        assert confirming(guess, here.place) == []
+    salts = {salt_in(data) for name, data in files(opened).items() if name.endswith(".comity")}
+    assert [name for salt in salts for name in holding(salt, here.place)] == []
+    assert all(body.content.salted for _, body in contents(north))
+    sealed = (study.shared / f"{RELEASED}.parquet").read_bytes()
+    assert sealed.startswith(MAGIC)
+    assert ENDING.unpack(sealed[-ENDING.size :])[0].hex() == north.version("released")["digest"]
+    compared = north.comity("verification", "publish", "drafts/count", "--file", opened / "count.txt")
+    assert compared["outcome"] == "passed"
+
+
+def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
+    study = sealed_study(here, WAITS)
+    north, guess = study.north, b"patients\n35\n"
+    answer = north.step("released")
+    start = north.bridge.start(StartForm(answer.intent, "released", copies=True)).start
+    content = (answer.intent, start, "released", hashlib.sha256(guess).hexdigest(), len(guess), "text/csv")
+    with pytest.raises(NodeError, match="its digest is not salted") as raised:
+        north.bridge.actuate(ActuationForm(*content))
+    assert raised.value.code == "salt_needed"
+    north.bridge.discard(DiscardForm(*content, []))
+    assert [body.content.salted for _, body in contents(north)] == [True]
+    assert confirming(guess, here.place) == []
+
+    study.release()
+    made = north.version("released")
+    form = ReadForm("", "released", made["digest"], made["size"])
+    assert north.bridge.read(form).admitted
+    assert [cause.code for cause in north.bridge._post("/v1/reads", form, ReadAnswer).causes] == [
+        "salt_needed"
+    ]
+
+    @dg.asset
+    def released() -> object:
+        return 35
+
+    resources = {"io_manager": GovernedFilesIOManager(base=str(here.place / "values"))}
+    defs = dg.Definitions([released], resources=resources)
+    govern(defs, home=north.home, purpose="study", code_root=Path(__file__).parent)
+    run = dg.materialize([released], resources=resources, raise_on_error=False)
+    assert "return a table" in str(failure(run, "released"))
+
+
+def test_a_coalition_of_the_fourth_edition_goes_on_and_salts_after_its_upgrade(here):
+    with founding_in(Edition.FOURTH):
+        study = sealed_study(here, WAITS)
+    north, institute, own = study.north, study.institute, study.north.home / "data/released.parquet"
+    here.found("home", [north], CLEAR)
+    study.release()
+    assert north.version("released", "study")["digest"] == hashlib.sha256(own.read_bytes()).hexdigest()
+    shown = " ".join(north.says("release", "show", "released", "--coalition", "study").split())
+    assert "every member can confirm a guess" in shown
+    assert "comity coalition upgrade --coalition study" in shown
+
+    draft = here.place / "next.toml"
+    assert "salted digest" in " ".join(
+        north.says("coalition", "upgrade", "--coalition", "study", "--out", draft).split()
+    )
+    institute.comity("coalition", "sign", draft)
+    for member in (north, institute):
+        member.comity("coalition", "join", draft)
+    assert copy("released", "summary", **study.of(north)).versions
+
+    # One digest serves all coalitions, so an older one gets the salted digest too.
+    with founding_in(Edition.FOURTH):
+        here.found("older", [north, institute], IN_STUDY)
+    study.release(2)
+    twins = [north.version("released", name) for name in ("study", "home", "older")]
+    assert {(twin["digest"], twin["salted"]) for twin in twins} == {(twins[0]["digest"], True)}
+    assert confirming(own.read_bytes(), here.place) == []
