@@ -27,6 +27,7 @@ _UNSEEN: Final = re.compile(f"[{UNSHOWN}]|_(?=x[0-9A-F]{{4}}_)")
 _ESCAPED_CHARACTER: Final = re.compile(r"_x([0-9A-F]{4})_")
 _NOT_IN_TERMS: Final = re.compile(r"[^!#-'*+\--:<>-\[\]-~\U00010000-\U0010FFFF]|\A-?[0-9](?=[0-9]*\Z)")
 """Characters that a rule cannot have in the value of a term. A value of digits alone would be a number."""
+_VOWEL_SOUND: Final = re.compile(r"[aio]|e(?!u)|u(?![a-z][aeiou]|[iu])", re.IGNORECASE)
 
 
 def asset_spelled(name: str) -> str:
@@ -111,6 +112,11 @@ def column_in_term(name: str) -> str:
 def column_as_written(name: str) -> str:
     """The name that a table has, of a column in a record."""
     return _ESCAPED_CHARACTER.sub(lambda found: chr(int(found[1], 16)), name)
+
+
+def with_article(noun: str) -> str:
+    """A name after its indefinite article: `an officer`, `a user`, `a DataFrame`."""
+    return f"an {noun}" if _VOWEL_SOUND.match(noun) else f"a {noun}"
 
 
 def is_whole(asset: str) -> bool:

@@ -40,6 +40,7 @@ from comity.protocol.identifiers import member_of
 from comity.protocol.kinds import KINDS
 from comity.protocol.limits import INT_MAX
 from comity.protocol.records import decode_body
+from comity.protocol.spelling import with_article
 from comity.protocol.verified import AnyRecord, Role, VerifiedRecord
 
 
@@ -146,7 +147,7 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
     if known is None:
         raise VerificationError("key_unknown", f"{header.member} answers for no such key", record.id)
     if known.role not in allowed:
-        detail = f"a {known.role} key signs no record of kind {header.kind}"
+        detail = f"{with_article(known.role)} key signs no record of kind {header.kind}"
         raise VerificationError("author_wrong", detail, record.id)
     if not verified_before:
         _require_signature(record, signature, known.key)

@@ -126,7 +126,7 @@ def count_doubt(
         counting: the columns of the table that look like counts.
         compared: as `compared_columns`.
     """
-    column = next((name for name in counting if name not in compared), None)
+    column = next((name for name in counting if name.casefold() not in map(str.casefold, compared)), None)
     least = obligation.parameters.get("rows" if obligation.code == MIN_GROUP_ROWS else "least")
     if column is None or obligation.code not in OBLIGATIONS or "distinct" in obligation.parameters:
         return None
@@ -241,7 +241,7 @@ def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> I
     for name in (
         name
         for name in (column, _column(each.obligation, "distinct"))
-        if name and listed and name not in listed
+        if name and listed and name.casefold() not in map(str.casefold, listed)
     ):
         what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])

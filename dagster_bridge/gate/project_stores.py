@@ -50,6 +50,7 @@ from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
 from comity.node.client.engine_types import is_in_engine
+from comity.protocol.spelling import with_article
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.restricting import taken_out
@@ -362,7 +363,9 @@ def _content(
         require_placed(held, given, must_see=held.needs_place(type(value)))
     found = stored_content(manager, context, value, held, given or Given())
     if found is UNBOUND:
-        raise UnhashableError(f"a {type(value).__name__} only leads to its data, or has no lasting form")
+        raise UnhashableError(
+            f"{with_article(type(value).__name__)} only leads to its data, or has no lasting form"
+        )
     return found
 
 

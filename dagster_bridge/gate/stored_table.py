@@ -26,6 +26,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
+from comity.protocol.spelling import with_article
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
@@ -169,7 +170,7 @@ def _in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen |
 
 
 def _loads(loaded: object) -> str:
-    return "" if loaded is None else f"loads a {type(loaded).__name__}, which is not a table"
+    return "" if loaded is None else f"loads {with_article(type(loaded).__name__)}, which is not a table"
 
 
 def _unseen(manager: object, why: str) -> UnwritableError:

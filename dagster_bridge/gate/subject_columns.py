@@ -17,6 +17,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in,
 from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
+from comity.protocol.spelling import with_article
 from comity.steps.course.errors import WriteRefused
 from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 
@@ -86,7 +87,7 @@ def subjects_of(
         return frame_subjects(value, column, parts)
     if not gives_table(value):
         raise unwritable(
-            NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is not a table"
+            NOT_INDEXED, f"{SUBJECT} names a column, and {with_article(type(value).__name__)} is not a table"
         )
     if is_spark(type(value)) or (keeps_class and is_relation(value)):
         said = f"{SUBJECT} names a column, and Comity reads neither pandas on Spark nor a restricted DuckDB relation"

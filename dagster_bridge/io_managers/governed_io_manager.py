@@ -41,6 +41,7 @@ from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
 from comity.steps.course.reading import KeyOf, opened, verified
@@ -250,7 +251,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         pickled = PickledValues(context.step_context.instance)
         if not self.are_tables(obj, partitions):
             if judged is not None and judged.seals(name):
-                text = f"policy seals {name}, and only tables are sealed: its function returns a {type(obj).__name__}"
+                returned = with_article(type(obj).__name__)
+                text = f"policy seals {name}, and only tables are sealed: its function returns {returned}"
                 raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], judged.answer)
             # The gate holds the value to its permit, and records it.
             pickled.write(context, obj)

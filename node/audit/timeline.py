@@ -20,6 +20,7 @@ from comity.node.store.history import Stored
 from comity.protocol.control import CONTROLS, number_in
 from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
+from comity.protocol.spelling import with_article
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.toml_values import date_of
 
@@ -258,7 +259,8 @@ def _taken_back(records: Sequence[Stored], past: Past, since: int, before: int) 
         if target is None:
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
             for each in (one for one in said if one.authority is None):
-                text = f"{each.member} signed a {each.header.kind} of {subject.hex()[:16]}, which the node lacks."
+                kind = with_article(each.header.kind)
+                text = f"{each.member} signed {kind} of {subject.hex()[:16]}, which the node lacks."
                 yield _event(each, each.header.kind, text)
         elif target.header.kind != "intent":
             for found in (one for one in findings.behind([target], 0) if one.target.id == subject):

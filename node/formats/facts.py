@@ -28,6 +28,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.execution import Actuation, Content, Intent, Permit, Refusal
 from comity.protocol.outcome import Cause
 from comity.protocol.records import B, DecodedRecord, decoded
+from comity.protocol.spelling import with_article
 
 Json: TypeAlias = Any
 
@@ -166,7 +167,9 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
         DecodeError: a version lacks its intent or its permit.
     """
     if (kind := records.header(bundle.targets[0]).kind) != "actuation":
-        raise ConfigError(f"this format describes versions, and this record is a {kind}: name an asset")
+        raise ConfigError(
+            f"this format describes versions, and this record is {with_article(kind)}: name an asset"
+        )
     found: list[Version] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
     for each in waiting:

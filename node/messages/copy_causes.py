@@ -10,6 +10,7 @@ from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
 from comity.protocol.execution import Actuation
+from comity.protocol.spelling import with_article
 
 UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
@@ -50,7 +51,8 @@ def copy_lacks(made: Actuation, member: str, lacks: Lacking, coalition: str = ""
     command += f" --coalition {shlex.quote(coalition)}" * bool(coalition)
     for name in lacks.approvals:
         said = (
-            f"a copy for {to} needs the approval of a {name}{' for each version' * (name in lacks.each_version)}:"
+            f"a copy for {to} needs the approval of {with_article(name)}"
+            f"{' for each version' * (name in lacks.each_version)}:"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
         yield TermForm("copy_not_approved", {**about, "class": name}, message=said)

@@ -31,7 +31,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.extracts import extract_of
 from comity.protocol.governance import Credential, PublicKey, Revocation
 from comity.protocol.identifiers import Code, has_form, pattern_within
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.spelling import whole_pattern, with_article
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import RevocationEntry
@@ -339,7 +339,8 @@ def revoked(
     if target.header.kind not in kinds:
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds)
         raise ConfigError(
-            f"{named} is a {target.header.kind.replace('_', ' ')}, and this command revokes a {wanted}"
+            f"{named} is {with_article(target.header.kind.replace('_', ' '))},"
+            f" and this command revokes {with_article(wanted)}"
         )
     if key is not None:
         author = hand.holder(key, hand.credential(under))

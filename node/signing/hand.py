@@ -31,6 +31,7 @@ from comity.protocol.governance import Credential
 from comity.protocol.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.records import decode_body
+from comity.protocol.spelling import with_article
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
@@ -273,7 +274,8 @@ class Hand:
             raise ConfigError(f"{len(found)} ids begin with {text}: give more digits")
         if held:
             raise ConfigError(
-                f"{text} is the beginning of the id of {_a(held[0]['kind'])}, but {_a(wanted)} is needed here"
+                f"{text} is the beginning of the id of {with_article(held[0]['kind'])},"
+                f" but {with_article(wanted)} is needed here"
             )
         raise ConfigError(f"this node holds no {wanted} whose id begins with {text}")
 
@@ -431,10 +433,6 @@ def is_id(text: str) -> bool:
 def is_prefix(text: str) -> bool:
     """Whether a text can be the beginning of an id, and is not the name of a file."""
     return PREFIX_MIN <= len(text) < 2 * DIGEST_BYTES and _HEX.issuperset(text) and not Path(text).exists()
-
-
-def _a(noun: str) -> str:
-    return f"an {noun}" if noun[:1] in "aeiou" else f"a {noun}"
 
 
 def whole_subject(member: str, text: str) -> str:

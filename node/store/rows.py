@@ -14,6 +14,7 @@ from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import Log
 from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
+from comity.protocol.spelling import with_article
 
 INCARNATION_BYTES: Final = 16
 """Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""
@@ -240,7 +241,7 @@ def require_kind(record: SignedRecord, kind: str) -> None:
         LocalProtocolError: the record has another kind.
     """
     if record.header.kind != kind:
-        raise LocalProtocolError(f"a record of kind {record.header.kind} where a {kind} is kept")
+        raise LocalProtocolError(f"a record of kind {record.header.kind} where {with_article(kind)} is kept")
 
 
 def require_erasable(record: SignedRecord) -> None:

@@ -50,7 +50,7 @@ from comity.protocol.governance import Policy, Taxonomy
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Outcome
-from comity.protocol.spelling import column_as_written
+from comity.protocol.spelling import column_as_written, with_article
 from comity.protocol.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
@@ -88,7 +88,9 @@ def _body(text: str, form: type[F]) -> tuple[bytes, F]:
         data = base64.b64decode(text, validate=True)
         return data, decode(data, form, BODY_BYTES_MAX)
     except (binascii.Error, ValueError, DecodeError) as exc:
-        raise Refused("form_invalid", f"not the body of a {form.__name__.lower()}: {exc}", 422) from exc
+        raise Refused(
+            "form_invalid", f"not the body of {with_article(form.__name__.lower())}: {exc}", 422
+        ) from exc
 
 
 def core_under(core: Core, draft: DraftForm) -> Core:

@@ -107,6 +107,14 @@ def _limits(core: Core, made: Made, read: Sequence[Data]) -> Iterator[str]:
         yield f"The step had to leave out {words.columns(withheld)}."
     for each in (e for _, twin in records if (state := twin.header.governance) for e in state.restrictions):
         yield f"{'The' if each in own else 'An earlier'} step had to {obligation_form(each).message or each.code}."
+    codes = {
+        term.code for _, twin in records if (state := twin.header.governance) for term in state.restrictions
+    }
+    if codes & {"min_count", "min_group_rows"}:
+        yield (
+            "Look for totals, in this result and in earlier copies: a total minus the figures shown can reveal a small"
+            " count that was left out. Comity does not check that."
+        )
 
 
 def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:

@@ -24,14 +24,14 @@ from comity.steps.agent_queries.sources import Source, Wanted
 from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.permits.names import any_case, as_permitted
+from comity.steps.permits.names import any_case, as_permitted, named
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq
-from comity.steps.tables.data_frames import PANDAS
+from comity.steps.tables.data_frames import PANDAS, in_one
 from comity.steps.tables.formats import MEDIA_TYPES, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
 
@@ -151,7 +151,7 @@ def _read(
 def _joined(values: Iterator[object]) -> object:
     tables = [each.whole() if isinstance(each, ParquetTable) else arrow_table(each) for each in values]
     try:
-        return pa.concat_tables(tables, promote_options="permissive")
+        return in_one(tables)
     except pa.ArrowException:
         raise unwritable(
             "column_not_writable", "a column has different types in different partitions"
@@ -172,7 +172,8 @@ def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm])
     done = [
         (each.code, each.parameters)
         for each in met
-        if each.code not in VALUE_OBLIGATIONS and each.parameters.get("column") not in value.schema.names
+        if each.code not in VALUE_OBLIGATIONS
+        and not named(value.schema.names, str(each.parameters.get("column")))
     ]
     left = [each for each in still_to_meet(permitted) if (each.code, each.parameters) not in done]
     same = [(each.code, each.parameters) for each in met if each.code not in LISTS]

@@ -384,13 +384,17 @@ class Course:
             if not is_sample or prepared.beyond is not None:
                 return NewVersion(slot, output, prepared, prepared.restricted, declared)
         from comity.steps.permits.restriction import restricted
-        from comity.steps.tables.data_frames import kind_of, marked
+        from comity.steps.tables.columns import with_empty_texts
+        from comity.steps.tables.data_frames import PANDAS, kind_of, marked
 
-        kind = kind or kind_of(table)
+        kind, is_frame = kind or kind_of(table), kind_of(table) == PANDAS and not is_written
         if is_sample:
             table = sample_of(store.table_written(table) if is_written else table)
         kept = restricted(table, permitted)
-        prepared = storage.prepare(marked(kept.table, kind))
+        is_empty = is_frame and getattr(kept.table, "num_rows", None) == 0
+        prepared = storage.prepare(
+            marked(with_empty_texts(kept.table, declared.types) if is_empty else kept.table, kind)
+        )
         return NewVersion(slot, output, prepared, kept, declared)
 
     @contextlib.contextmanager

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.spelling import with_article
 from comity.steps.engines import adapters
 from comity.steps.engines.port import Engine, EngineFailedError, Kind
 from comity.steps.engines.table import ASSET_NAME, Name, Table
@@ -166,8 +167,8 @@ def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
         else:
             break
     raise ConfigError(
-        f"the connection of {what} is a {type(given).__name__}, which Comity cannot use: give a function that opens a"
-        " connection, or name the resource's method, as in 'warehouse.open'"
+        f"the connection of {what} is {with_article(type(given).__name__)}, which Comity cannot use: give a"
+        " function that opens a connection, or name the resource's method, as in 'warehouse.open'"
     )
 
 

@@ -236,7 +236,7 @@ def _require_groups(target: Target, permitted: PermittedOutput, parts: Mapping[s
     engine = target.engine
     for belongs in parts.values() if permitted.obligations else ():
         rows = EngineRows(engine, target.rows(belongs), "written")
-        groups = groups_for(rows.names, permitted, engine.folded) if engine.count(rows.source) else []
+        groups = groups_for(rows.names, permitted) if engine.count(rows.source) else []
         require_columns(rows.names, groups)
         for each in groups:
             if count := rows.too_few(each):

@@ -71,7 +71,7 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
         UnwritableError: no permitted column is left, or an obligation cannot be met.
     """
     types = engine.columns(rows)
-    names, groups = list(types), groups_for(list(types), permitted, engine.folded)
+    names, groups = list(types), groups_for(list(types), permitted)
     require_columns(names, groups)
     allowed = allowed_names(names, permitted, engine.folded)
     if not allowed:

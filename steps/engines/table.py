@@ -8,6 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import with_article
 
 Name: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
@@ -104,4 +105,4 @@ class Query:
     def __post_init__(self) -> None:
         given = cast("object", self.sql)
         if not isinstance(given, str):
-            raise ConfigError(f"a Query takes SQL as a string, and not a {type(given).__name__}")
+            raise ConfigError(f"a Query takes SQL as a string, and not {with_article(type(given).__name__)}")

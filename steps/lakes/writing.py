@@ -23,14 +23,14 @@ from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.lakes.fitting import fitted, misfit
 from comity.steps.lakes.port import DataFile, Hashes, Lake
 from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.names import allowed_names, any_case, named, replaced_names
+from comity.steps.permits.names import allowed_names, any_case, groups_for, named, replaced_names
 from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
-    all_obliged,
     as_met,
     changes_in,
     counts_persons,
+    keeps,
     limits,
     withheld_groups,
 )
@@ -260,16 +260,16 @@ class LakeOutput:
     @shows_no_value
     def _require_groups_stay(self, lake: Lake, value: Any, keys: list[str]) -> None:
         """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
-        names = list(
-            dict.fromkeys([*keys, *(name for each in all_obliged(self._groups()) for name in each.columns)])
-        )
-        old, seen = lake.table(names), seen_in(value)
+        seen, permitted = seen_in(value), replace(self._held.permitted, obligations=self._groups())
+        groups = groups_for(seen.names if seen is not None else (), permitted)
+        names = list(dict.fromkeys([*keys, *(name for obliged in groups for name in obliged.columns)]))
+        old = lake.table(names)
         for new in (part.cast(old.schema) for part in seen.parts(names)) if seen is not None else ():
             merged = pa.concat_tables(
                 [old.join(new.select(keys), keys, join_type="left anti").cast(old.schema), new]
             )
             result = replace(result_in(merged, "older"), what="the merged table")
-            require_within(result, replace(self._held.permitted, obligations=self._groups()))
+            require_within(result, permitted)
 
 
 def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
@@ -290,7 +290,7 @@ def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
             raise unwritable(NOT_ENFORCEABLE, said)
     for each in withheld_groups(permitted) if mode.merge_on else ():
         if each.code == MIN_GROUP_ROWS:
-            what = "replaces the" if permitted.allowed([each.column]) else "withholds their"
+            what = "replaces the" if keeps(permitted, each.column) else "withholds their"
             said = f"a merge can make groups small, and the permit {what} column {each.column!r}"
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
 

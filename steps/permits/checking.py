@@ -25,6 +25,7 @@ from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
     Obliged,
     changes_in,
+    keeps,
     require_met_by_work,
 )
 from comity.steps.tables.formats import unwritable
@@ -146,12 +147,12 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
     So were persons whose ids it withholds or replaces. The result then only shows that each group has enough rows.
     """
     real = allowed.keys() - replaced_names(allowed, permitted)
-    for obliged in groups_for(result.names, permitted, result.folded):
+    for obliged in groups_for(result.names, permitted):
         seen = obliged if obliged.distinct in real else replace(obliged, distinct="")
         if result.rows == "older":
             _require_shown(obliged, is_shown=obliged.column in allowed)
             _require_shown(replace(obliged, column=obliged.distinct), is_shown=seen == obliged)
-        elif result.rows != "added_to" and permitted.allowed([obliged.column]):
+        elif result.rows != "added_to" and keeps(permitted, obliged.column):
             require_columns(result.names, [obliged if result.rows == "written" else seen])
         if obliged.column in allowed and (rows := result.too_few(seen)):
             said = f"{result.what} has rows that the permit leaves out, by {obliged.code} of {obliged.column!r}: {rows}"

@@ -1,10 +1,10 @@
 """Which columns of a table a permit means. Every engine and every check asks here.
 
-A name that lets data through means one column: the column that has exactly this name. So does the name by which rows
-are grouped. A database may give a name back in other letter case. Its column counts only if there is no doubt.
+A name that lets data through means one column: the column that has exactly this name. A database may give a name
+back in other letter case. Its column counts only if there is no doubt.
 
-A name that hides data means every column that has it, in any letter case: a class, a replacement or a condition.
-Classes and replacements also look at the endings that joins add, as in `email_x`.
+A name that hides data means every column that has it, in any letter case: a class, a replacement, a condition,
+a group or a count. Classes and replacements also look at the endings that joins add, as in `email_x`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TypeAlias
 from comity.node.client import PermittedOutput
 from comity.protocol.column_classes import stems
 from comity.protocol.value_obligations import CONDITIONS, Change
-from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, unfit
+from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, strictest, unfit
 from comity.steps.tables.formats import unwritable
 
 Folded: TypeAlias = Callable[[str], str]
@@ -48,14 +48,14 @@ def allowed_names(
     return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
 
 
-def groups_for(names: Sequence[str], permitted: PermittedOutput, folded: Folded = exact) -> list[Obliged]:
-    """The obligations about groups and counts, with the names that a table gives to their columns, if it has them."""
-    obligations = all_obliged(permitted.obligations)
-    given = {name: as_permitted([name], names, folded)[0] for each in obligations for name in each.columns}
-    return [
-        replace(each, column=given[each.column], distinct=given.get(each.distinct, ""))
-        for each in obligations
-    ]
+def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[Obliged]:
+    """The obligations about groups and counts, for each column of a table that they name. Others keep their names."""
+    return strictest(
+        replace(obliged, column=column, distinct=distinct)
+        for obliged in all_obliged(permitted.obligations)
+        for column in named(names, obliged.column) or [obliged.column]
+        for distinct in named(filter(None, names), obliged.distinct) or [obliged.distinct]
+    )
 
 
 def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> None:
@@ -65,19 +65,14 @@ def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> N
         UnwritableError: it lacks one.
     """
     for each, column in ((one, name) for one in obligations for name in one.columns if name not in names):
-        alike = named(names, column)
-        cure = (
-            f"the policy has to name {alike[0]!r}"
-            if alike
-            else "add it. Comity counts by it before it withholds it"
-        )
+        cure = "add it. Comity counts by it before it withholds it"
         asks = f"asks for {each.code} of" if column == each.column else "counts the persons of each group by"
         said = f"the permit {asks} {column!r}, and the table has no such column: {cure}"
         raise unwritable("obligation_column_missing", said, column=column)
 
 
 def named(names: Iterable[str], column: str) -> list[str]:
-    """The columns that a replacement or a condition for a column covers."""
+    """The columns that an obligation for a column covers."""
     return [name for name in names if any_case(name) == any_case(column)]
 
 

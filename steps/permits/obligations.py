@@ -96,6 +96,12 @@ def limits(permitted: PermittedOutput) -> bool:
     return withholds(permitted) or bool(permitted.columns)
 
 
+def keeps(permitted: PermittedOutput, column: str) -> bool:
+    """Whether a permit allows the column that an obligation names, in any letter case."""
+    listed = (name for name in permitted.columns if name.casefold() == column.casefold())
+    return bool(permitted.allowed([column, *listed]))
+
+
 def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
     """The obligations about groups and counts that no result can show, each with the column that is the reason.
 
@@ -107,7 +113,7 @@ def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
         replace(each, column=name)
         for each in all_obliged(permitted.obligations)
         for name in each.columns
-        if not permitted.allowed([name]) or (name == each.distinct and name.casefold() in replaced)
+        if not keeps(permitted, name) or (name == each.distinct and name.casefold() in replaced)
     ]
 
 
@@ -174,10 +180,12 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
     Raises:
         UnwritableError: `obligation_unknown`, `obligation_invalid`.
     """
-    largest = {
-        (each.code, *each.columns): each
-        for each in sorted(_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
-    }
+    return strictest(_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+
+
+def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
+    """Of the obligations for the same columns, the one with the largest number."""
+    largest = {(obliged.code, *obliged.columns): obliged for obliged in sorted(obligations)}
     return sorted(largest.values())
 
 

@@ -17,15 +17,15 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldForm
+from comity.protocol.spelling import with_article
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.permits import same_kind
-from comity.steps.permits.names import changes_of_columns, require_columns
+from comity.steps.permits.names import changes_of_columns, groups_for, require_columns
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
     PASSES_MAX,
     Obliged,
-    all_obliged,
     endless,
     no_numbers,
     person_columns,
@@ -70,7 +70,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         # A query would run again if it were asked again.
         lazy = is_query(value) or not source.again
         return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
-    obligations = all_obliged(permitted.obligations)
+    obligations = groups_for(first[0].column_names, permitted)
     changing = Changing(permitted, first[0].column_names, obligations)
     read = {name for each in obligations for name in each.columns}
     counting = sorted(read | {each.column for each in changing.conditions})
@@ -89,7 +89,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 @shows_no_value
 def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
-    obligations, names, dropped = all_obliged(permitted.obligations), None, list[str]()
+    names, dropped = None, list[str]()
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
@@ -98,12 +98,13 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
         tested = (each.column for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
         wanted = {
             *permitted.allowed(names),
-            *(name for each in obligations for name in each.columns),
+            *(name for each in groups_for(names, permitted) for name in each.columns),
             *tested,
         }
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
     table = arrow_table(value)
+    obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
     changing = Changing(permitted, names or table.column_names, obligations)
     table = changing(table)
@@ -271,7 +272,7 @@ def _summed(table: Table) -> Table:
     try:
         found = table.group_by(keys).aggregate([(rows, "sum")])
     except pa.ArrowException:
-        kinds = " and ".join(f"a {table.schema.field(key).type}" for key in keys)
+        kinds = " and ".join(f"{with_article(str(table.schema.field(key).type))}" for key in keys)
         raise unwritable("obligation_column_invalid", f"rows cannot be grouped by {kinds}") from None
     return found.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
@@ -347,7 +348,9 @@ def _codes(column: Any) -> tuple[Any, Any]:
     try:
         encoded = array.dictionary_encode()
     except pa.ArrowException:
-        raise unwritable("obligation_column_invalid", f"rows cannot be grouped by a {array.type}") from None
+        raise unwritable(
+            "obligation_column_invalid", f"rows cannot be grouped by {with_article(str(array.type))}"
+        ) from None
     return encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64"), encoded.dictionary
 
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
+from comity.protocol.spelling import with_article
 from comity.protocol.value_obligations import REPLACEMENTS
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
@@ -44,8 +45,8 @@ def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
     if known is None and hasattr(kind, "columns"):
         name = f"{kind.__module__}.{kind.__name__}"
         return (
-            f"Comity cannot take anything out of a {name}: return a table of pandas, polars or Arrow to an IO manager"
-            " that takes it"
+            f"Comity cannot take anything out of {with_article(name)}: return a table of pandas, polars or Arrow to"
+            " an IO manager that takes it"
         )
     return ""
 
@@ -177,7 +178,7 @@ def _in_class(made: Any, value: object) -> Any:
                 return again
     raise unwritable(
         NOT_ENFORCEABLE,
-        f"Comity cannot make a {kind.__name__} with its attributes from the permitted part: return a plain"
+        f"Comity cannot make {with_article(kind.__name__)} with its attributes from the permitted part: return a plain"
         f" {type(made).__name__}",
     )
 

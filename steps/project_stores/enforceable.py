@@ -14,6 +14,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepAnswer
+from comity.protocol.spelling import with_article
 from comity.steps.permits.names import any_case, named
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
@@ -99,7 +100,11 @@ class Held:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = "its function returns no value" if kind is NoneType else f"a {kind.__name__} is not a table"
+        what = (
+            "its function returns no value"
+            if kind is NoneType
+            else f"{with_article(kind.__name__)} is not a table"
+        )
         if self.needs_place(kind) and self.place is None:
             return self.unseen(what)
         if self._undeclared() and self.place is None and issubclass(kind, NO_ROWS) and self._has_declared():

@@ -19,6 +19,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.engine_types import is_in_engine
 from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.spelling import with_article
 from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
@@ -72,7 +73,7 @@ def narrowed(
     is_known = kind_of_class(kind) is not None
     names = columns_in(value) if is_known or first.columns else None
     if names is None and held.must_see and not held.needs_place(kind):
-        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"a {kind.__name__} is not a table"))
+        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"{with_article(kind.__name__)} is not a table"))
     is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
     given = Given(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restricted(value, first, keeps_class=True)

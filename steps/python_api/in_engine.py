@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
+from comity.protocol.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
@@ -86,7 +87,7 @@ class InEngine(Place):
                 "not_a_table", "it has writes_itself=True, so the block writes its table, and not Comity"
             )
         if not isinstance(value, Query) and not is_batch_frame(value):
-            said = f"{self._table} takes a comity.Query, and not a {type(value).__name__}"
+            said = f"{self._table} takes a comity.Query, and not {with_article(type(value).__name__)}"
             raise unwritable("not_a_table", f"{said}. To store a data frame, give the asset load and save")
         return value
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import asset_spelled, is_whole
+from comity.protocol.spelling import asset_spelled, is_whole, with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
 from comity.steps.course.versions import NewVersion
@@ -105,7 +105,7 @@ class Place(ABC):
 def require_table(value: object, what: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
     if not gives_table(value) or is_spark(type(value)):
-        message = f"{what} is a {type(value).__name__}, and not a table of pandas, polars, Arrow or DuckDB"
+        message = f"{what} is {with_article(type(value).__name__)}, and not a table of pandas, polars, Arrow or DuckDB"
         if is_spark(type(value)):
             message += ". A batch frame of Spark needs table=, or load= and save=. Pandas on Spark needs `to_spark()`"
         raise unwritable("not_a_table", message)

@@ -14,6 +14,7 @@ from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from typing import Any, Final, cast
 
+from comity.protocol.spelling import with_article
 from comity.steps.storage.port import Measured
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
@@ -48,7 +49,9 @@ def content_digest(value: object) -> Measured:
     except UnhashableError:
         raise
     except Exception as exc:  # a value's own class may raise anything
-        raise UnhashableError(f"a {type(value).__name__} cannot be hashed: {type(exc).__name__}") from exc
+        raise UnhashableError(
+            f"{with_article(type(value).__name__)} cannot be hashed: {type(exc).__name__}"
+        ) from exc
 
 
 def _table_content(value: object) -> Measured:

@@ -86,6 +86,17 @@ def same_type(found: str, wanted: str) -> bool:
     return meant is None or meaning is None or meaning in meant
 
 
+def with_empty_texts(table: Table, declared: Mapping[str, str]) -> Table:
+    """The table of a data frame without rows, with text columns for those of Python objects.
+
+    pandas keeps texts as objects, and Arrow finds no type without a value. A declaration of another type prevents it.
+    """
+    for place, field in enumerate(table.schema):
+        if pa.types.is_null(field.type) and same_type("string", declared.get(field.name, "string")):
+            table = table.set_column(place, field.name, pa.array([], pa.string()))
+    return table
+
+
 def _word(name: str) -> str:
     """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
     return _PARAMETERS.sub("", name).strip().lower()

@@ -153,6 +153,25 @@ def kept_in_memory(value: T) -> T:
     return value
 
 
+def in_one(tables: Sequence[Table]) -> Table:
+    """Several partitions as one table. A text column without rows may stand for any type, so it decides on none.
+
+    Raises:
+        ArrowException: the types of a column differ.
+    """
+    typed = {
+        field.name for table in tables if len(table) for field in table.schema if field.type != pa.null()
+    }
+
+    def yielding(table: Table) -> Table:
+        for place, field in enumerate(() if len(table) else table.schema):
+            if field.name in typed and field.type == pa.string():
+                table = table.set_column(place, field.name, pa.nulls(0))
+        return table
+
+    return pa.concat_tables(map(yielding, tables), promote_options="permissive")
+
+
 @shows_no_value
 def _chosen(table: Any, columns: Sequence[str]) -> Any:
     """Some columns of a table of Arrow or pandas, in the given order.
@@ -180,8 +199,8 @@ def _joined(tables: Sequence[Table]) -> Table:
     if not tables:
         return pa.table({})
     try:
-        joined = pa.concat_tables(tables, promote_options="permissive").combine_chunks()
-        for table in tables:
+        joined = in_one(tables).combine_chunks()
+        for table in filter(len, tables):
             for field in table.schema:
                 _require_kept(table.column(field.name), joined.schema.field(field.name).type)
         return joined

@@ -16,6 +16,7 @@ from comity.protocol.spelling import (
     column_spelled,
     pattern_spelled,
     whole_pattern,
+    with_article,
 )
 
 PARTS = st.text(st.characters(exclude_characters="/", exclude_categories=["Cs"]), min_size=1, max_size=20)
@@ -119,3 +120,16 @@ def test_a_column_that_a_spreadsheet_has_escaped_comes_back_as_it_was() -> None:
     assert column_spelled("name_x000D_") == "name_x005F_x000D_"
     assert column_spelled("How many?\nIn a week") == "How many?_x000A_In a week"
     assert column_spelled("plain_x_name") == "plain_x_name"
+
+
+def test_a_name_gets_the_article_of_its_first_sound():
+    for expected in (
+        "an officer",
+        "an int64",
+        "an OrderedDict",
+        "an underwriter",
+        "a user",
+        "a uint8",
+        "a steward",
+    ):
+        assert with_article(expected.partition(" ")[2]) == expected

@@ -16,7 +16,15 @@ import comity
 import command_line
 from agents import Holder, agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import ActuationForm, DiscardForm, NodeError, ReadAnswer, ReadForm, StartForm
+from comity.node.client import (
+    ActuationForm,
+    DiscardForm,
+    NodeError,
+    ReadAnswer,
+    ReadForm,
+    ReleaseForm,
+    StartForm,
+)
 from comity.node.client.memory_folder import MEMORY_VARIABLE
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation
@@ -107,6 +115,9 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
         salts.append(salt_in(Path(f"{own}.comity").read_bytes()))
     officer("decline", "released", "--version", versions[0], "--reason", "too detailed")
     assert "not salted" not in (shown := officer("show", versions[1]))
+    assert "totals" not in shown
+    lacks = north.bridge.releasable(ReleaseForm(versions[2], institute.name)).causes
+    assert "the approval of an officer" in lacks[0].message
     assert "Rows shown: 3 of 3" in shown
     institute.step("pooled", RELEASED)
     seen(study, versions[2])

@@ -18,8 +18,8 @@ from comity.protocol.salts import CONTENT_SALT_BYTES, salted
 from comity.protocol.sealing import MAGIC, Heading
 from comity.protocol.sidecar import with_salt
 from comity.steps.permits.checking import Result, require_within, result_in
-from comity.steps.permits.names import replaced_names
-from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
+from comity.steps.permits.names import groups_for, replaced_names
+from comity.steps.permits.obligations import as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import Declared, require_declared
 from comity.steps.storage.disk.asset_folder import (
@@ -334,14 +334,13 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
+            header = described(data, ()).names if permitted.obligations else []
             wanted = {
-                *(name for each in all_obliged(permitted.obligations) for name in each.columns),
+                *(name for obliged in groups_for(header, permitted) for name in obliged.columns),
+                *replaced_names(header, permitted),
                 *declared.belongs,
                 declared.subject,
             }
-            wanted |= (
-                replaced_names(described(data, ()).names, permitted) if changes_values(permitted) else set()
-            )
             texts = described(data, wanted, adopted=adopted)
             result, schema, rows = (
                 Result(texts.names, lambda some: [texts.some.select(some)]),

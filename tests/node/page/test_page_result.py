@@ -39,7 +39,10 @@ RULES = """
 @id("columns") permit(principal, action == Action::"include", resource is Column);
 @id("withdrawn") @mode("restrict") @reason("withdrawn") @obliges("without_listed(column=patient, list=withdrawals)")
 forbid(principal, action == Action::"materialize", resource in DataClass::"health");
+@id("small") @mode("restrict") @reason("small") @obliges("min_count(column=PATIENT, least=1)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health");
 """
+TOTALS = "a total minus the figures shown can reveal a small count"
 COLUMNS = (
     ColumnClass("note", "plain"),
     ColumnClass("patient", "plain"),
@@ -160,13 +163,16 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(
         async with clinic(place, str(place / "own")) as here:
             first = (await here.type("release", "show", "visits", "--json")).json
             assert first["parts"] == []
+            assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
             await enter(screen, here.north)
             assert "has no such credential" in await screen.do(
                 lambda page: open_result(page, first["version"])
             )
 
             def answers(page: Page) -> None:
-                assert f"{SOUTH} gets a copy after an approval" in with_key(page, place, first["version"])
+                facts = with_key(page, place, first["version"])
+                assert f"{SOUTH} gets a copy after an approval" in facts
+                assert TOTALS in facts
                 answer(page, "Decline", "has declined it", "too early")
                 answer(page, "Withdraw it", "gets a copy after")
                 answer(page, "Approve", "it is approved")

@@ -20,7 +20,7 @@ from comity.protocol.column_classes import column_key
 from comity.steps.agent_queries.extracts import _restricted
 from comity.steps.dbt.held_models import BuiltRelation
 from comity.steps.dbt.narrowing import narrow
-from comity.steps.permits.checking import require_within
+from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted
 from comity.steps.project_stores.enforceable import Given, Held
@@ -43,6 +43,7 @@ Caller = Callable[[pa.Table, PermittedOutput, Path], Any]
 SLOT = Slot(("made",))
 HIDE = TermForm("fixed", {"columns": "email", "value": "x"})
 FLAG = TermForm("without_flagged", {"column": "out"})
+AT_LEAST = TermForm("min_count", {"column": "patients", "least": 5})
 BY_WARD, BY_DAY = (TermForm("min_group_rows", {"column": name, "rows": 2}) for name in ("ward", "day"))
 
 
@@ -68,6 +69,23 @@ APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "the copy of a join": ({"email": ["e"], "Email_y": ["e"]}, permit("", HIDE), "obligation_column_invalid"),
     "a flag in other letters": ({"id": ["a", "b"], "OUT": ["yes", "no"]}, permit("id", FLAG), {"id": ["b"]}),
     "withheld groups": ({"id": [*"abc"], "ward": [*"xxy"]}, permit("id", BY_WARD), {"id": ["a", "b"]}),
+    "a count in other letters": ({"PATIENTS": [3, 40]}, permit("PATIENTS", AT_LEAST), {"PATIENTS": [40]}),
+    "a withheld count in other letters": (
+        {"id": [*"ab"], "Patients": [3, 40]},
+        permit("id", AT_LEAST),
+        {"id": ["b"]},
+    ),
+    "groups in other letters": ({"WARD": [*"xxy"]}, permit("", BY_WARD), {"WARD": [*"xx"]}),
+    "persons in other letters": (
+        {"Ward": [*"xxyy"], "PATIENT": [*"pqrr"]},
+        permit("Ward", by_persons()),
+        {"Ward": [*"xx"]},
+    ),
+    "twins, counted": (
+        {"patients": [3, 40, 9], "PATIENTS": [9, 40, 3]},
+        permit("", AT_LEAST),
+        {"patients": [40], "PATIENTS": [40]},
+    ),
     "missing groups": ({"id": ["a"]}, permit("id", BY_WARD), "obligation_column_missing"),
     "many passes": (chain(50), permit("ward day", BY_WARD, BY_DAY), {"ward": ["w"] * 2, "day": ["d"] * 2}),
     "too many passes": (chain(300), permit("ward day", BY_WARD, BY_DAY), "obligation_unmet"),
@@ -86,6 +104,8 @@ CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
     "a real value": ({"Email": ["e"]}, permit("", HIDE), None),
     "a flagged row": ({"OUT": ["yes"]}, permit("", FLAG), None),
     "a small group": ({"ward": [*"xxy"]}, permit("ward", BY_WARD), None),
+    "a count in other letters": ({"PATIENTS": [40]}, permit("PATIENTS", AT_LEAST), ["PATIENTS"]),
+    "a low count in other letters": ({"PATIENTS": [3]}, permit("PATIENTS", AT_LEAST), None),
     "two persons": (visits(a=["p", "q"]), permit("ward patient", by_persons()), ["ward", "patient"]),
     "one person": (visits(a=["p", "P", None]), permit("ward patient", by_persons()), None),
 }
@@ -201,6 +221,11 @@ def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) ->
     found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
     assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
     assert allowed_names(["EMAIL"], permit("email"), any_case, withheld=["Email"]) == {}
+
+
+def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
+    with pytest.raises(UnwritableError, match="the table has no such column"):
+        require_within(result_in(pa.table({"id": ["a"]})), permit("id PATIENTS", AT_LEAST))
 
 
 def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:

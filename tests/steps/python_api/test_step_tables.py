@@ -357,3 +357,10 @@ def test_partitions_are_written_one_by_one_and_read_as_one_table():
     with comity.step(inputs=parts) as step:
         assert step.read("own/parted").equals(patients())
         assert step.read("own/parted", partition="b", columns=["days"]).to_dict("list") == {"days": [0, 8]}
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_a_text_column_without_rows_is_stored_as_text(store):
+    empty = comity.Asset("own/empty", store=store)
+    make(empty, patients()[:0])
+    assert read(empty, pa.Table).schema.types == [pa.string(), pa.int64()]

@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, WithheldForm
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
+from comity.steps.tables.columns import with_empty_texts
+from comity.steps.tables.data_frames import in_one
 from comity.steps.tables.formats import Format, UnwritableError
 
 
@@ -68,10 +70,12 @@ def test_rows_with_low_or_missing_counts_are_left_out() -> None:
             restricted(pa.table(wrong), permitted(["site"], least))
 
 
-def test_a_column_that_differs_in_upper_case_is_named() -> None:
-    least = TermForm("min_count", {"column": "n", "least": 5})
-    with pytest.raises(UnwritableError, match="no such column: the policy has to name 'N'"):
-        restricted(pd.DataFrame({"N": [1, 9]}), permitted(["N"], least))
+def test_a_partition_without_rows_decides_on_no_type() -> None:
+    """pandas keeps dates as Python objects too, and nothing tells them from texts if there are no rows."""
+    dates = pd.DataFrame({"ward": ["a"], "day": [pd.Timestamp("2026-01-02").date()]})
+    full, empty = pa.Table.from_pandas(dates), pa.Table.from_pandas(dates[:0])
+    assert with_empty_texts(empty, {"day": "date"}).schema.types == [pa.string(), pa.null()]
+    assert in_one([with_empty_texts(empty, {}), full]).equals(full)
 
 
 def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
