@@ -334,7 +334,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
-            header = described(data, ()).names if permitted.obligations else []
+            header = described(data, ()).names if permitted.obligations else ()
             wanted = {
                 *(name for obliged in groups_for(header, permitted) for name in obliged.columns),
                 *replaced_names(header, permitted),
