@@ -75,6 +75,7 @@ class OldVersion:
 
     `is_deleted`: its deletion in the place that was asked for is on record. `may_be_replaced`: its asset may have been
     written since without a record. `copied_to`: the members, or `*`, whose locations got a copy by the node's records.
+    `media_type` tells a file from a table in a database.
     """
 
     asset: str
@@ -85,6 +86,7 @@ class OldVersion:
     is_deleted: bool = False
     may_be_replaced: bool = False
     copied_to: tuple[str, ...] = ()
+    media_type: str = ""
 
 
 @dataclass(frozen=True, slots=True)

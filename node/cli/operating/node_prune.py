@@ -40,8 +40,8 @@ def prune(
     out_of_date: Annotated[
         Path | None,
         option(
-            "FOLDER",
-            "Delete the files in your store of files that a withdrawal has put out of date, instead.",
+            "STORE",
+            "Instead, delete what a withdrawal has put out of date in this folder or DuckDB file.",
         ),
     ] = None,
     yes: Annotated[bool, flag("--yes", "Remove the records or files without asking.")] = False,

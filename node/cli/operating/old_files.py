@@ -1,9 +1,10 @@
-"""`comity node prune --out-of-date`: delete the organization's own files of versions that a withdrawal has reached."""
+"""`comity node prune --out-of-date`: delete the organization's own data that a withdrawal has put out of date."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import typer
 
@@ -12,25 +13,29 @@ from comity.node.cli.terminal.options import Here
 from comity.node.cli.terminal.output import Console, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, own_name, slot_of
+from comity.node.client import NodeClient
+from comity.node.client.governance_forms import OldVersion
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.files.deleting import key_of, old_files
+from comity.steps.storage.duckdb.deleting import OldTables, delete_tables, old_tables
+from comity.steps.storage.files.deleting import Key, OldFiles, key_of, old_files
+
+_IN_DUCKDB: Final = "application/vnd.comity.table.v"
+_NO_FILE: Final = "application/vnd.comity."
+"""The beginnings of media types. A store cannot confirm the deletion of a version that another kind of store has."""
 
 
-def delete_old_files(at: Here, folder: Path, *, yes: bool) -> None:
-    """List the files, ask, delete exactly these, and have the node sign each deletion."""
-    if not folder.is_dir():
+def delete_old_files(at: Here, store: Path, *, yes: bool) -> None:
+    """List the files or tables, ask, delete exactly these, and have the node sign each deletion."""
+    if not store.exists():
         raise ConfigError(
-            f"--out-of-date: {folder} is not a folder. Give `base` of the IO manager or of comity.Files"
+            f"--out-of-date: {store} is not a folder or a file. Give `base` or `database` of the IO manager"
         )
-    hand = at.hand()
+    hand, thing = at.hand(), "file" if store.is_dir() else "table"
     client, own = hand.bridge(), hand.config().member
-    with work("looking for the files", as_json=at.as_json):
+    with work(f"looking for the {thing}s", as_json=at.as_json):
         old = {key_of(each): each for each in client.out_of_date("store")}
-        waiting = {
-            (each.asset, each.partition, one) for each in client.kept_results() for one in each.digests
-        }
-        found = old_files(folder.absolute(), old, waiting)
+        found = _look_in(store.absolute(), client, old)
     due = [each for each in found if not each.doubt and (each.places() or not each.version.is_deleted)]
     elsewhere = {key for key, each in old.items() if not each.is_deleted} - {
         key_of(each.version) for each in found
@@ -49,14 +54,11 @@ def delete_old_files(at: Here, folder: Path, *, yes: bool) -> None:
         _say(Console(), value, own)
     if due and (yes or at.can_ask):
         if not yes:
-            require_yes("Delete these files, and tell the partners?")
-        files = 0
-        with work("deleting files", as_json=at.as_json) as shown:
-            for done, each in enumerate(due):
-                shown.told("deleting files", done, len(due))
-                files += each.delete(client)
+            require_yes(f"Delete these {thing}s, and tell the partners?")
+        with work(f"deleting {thing}s", as_json=at.as_json) as shown:
+            deleted = _delete(client, due, shown.told)
         said = (
-            f"Deleted {counted(files, 'file')}. The node has signed that for {counted(len(due), 'version')}."
+            f"Deleted {counted(deleted, thing)}. The node has signed that for {counted(len(due), 'version')}."
         )
         show_lines(value | {"removed": True}, at.as_json, said, NOT_REACHED)
     else:
@@ -65,14 +67,38 @@ def delete_old_files(at: Here, folder: Path, *, yes: bool) -> None:
         raise typer.Exit(NEGATIVE)
 
 
+def _look_in(
+    store: Path, client: NodeClient, old: Mapping[Key, OldVersion]
+) -> Sequence[OldFiles | OldTables]:
+    if not store.is_dir():
+        return old_tables(store, {key: old[key] for key in old if old[key].media_type.startswith(_IN_DUCKDB)})
+    waiting = {
+        (kept.asset, kept.partition, digest) for kept in client.kept_results() for digest in kept.digests
+    }
+    return old_files(
+        store, {key: old[key] for key in old if not old[key].media_type.startswith(_NO_FILE)}, waiting
+    )
+
+
+def _delete(
+    client: NodeClient, due: Sequence[OldFiles | OldTables], told: Callable[[str, int, int], object]
+) -> int:
+    deleted = delete_tables(client, [version for version in due if isinstance(version, OldTables)])
+    for done, version in enumerate(due):
+        if isinstance(version, OldFiles):
+            told("deleting files", done, len(due))
+            deleted += version.delete(client)
+    return deleted
+
+
 def _say(out: Console, value: dict[str, Any], own: str) -> None:
     rows = (
         (own_name(slot_of(each["asset"], each["partition"]), own), each["generation"], file)
         for each in value["versions"]
         for file in each["files"] or ["none is left here"]
     )
-    table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This folder has no file that is out of date.")
+    table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This store has nothing that is out of date.")
     for each in value["left"]:
         out.print(f"Not deleted: {each}.")
     for each in value["elsewhere"]:
-        out.print(f"{own_name(each, own)} has versions that are out of date, and is not in this folder.")
+        out.print(f"{own_name(each, own)} has versions that are out of date, and is not in this store.")

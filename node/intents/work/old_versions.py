@@ -85,6 +85,7 @@ def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
         is_deleted,
         may_be_replaced,
         copied,
+        body.content.media_type,
     )
 
 

@@ -18,7 +18,7 @@ Every function here takes a connection. Functions that change anything are calle
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -131,6 +131,14 @@ def table_of(name: str) -> str:
     return f"{quoted(VERSIONS_SCHEMA)}.{quoted(name)}"
 
 
+def table_names(connection: Connection) -> set[str]:
+    """The names of the tables of versions. An entry in the list of versions may have lost its table."""
+    sql = (
+        "SELECT table_name FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
+    )
+    return {str(name) for (name,) in asked(connection, sql, VERSIONS_SCHEMA)}
+
+
 def are_here(connection: Connection) -> bool:
     """Whether the database has versions.
 
@@ -189,6 +197,13 @@ def versions_of(connection: Connection, slot: Slot, *, vouched: bool = True) -> 
         raise FileError(
             f"{OWN_SCHEMA}.versions has a row of {slot.words()} that Comity did not write: {exc}"
         ) from None
+
+
+def every_entry(connection: Connection) -> Iterator[Version]:
+    """The entries of all slots, one by one. The connection serves nothing else meanwhile."""
+    columns = f"{_COLUMNS}, coalesce({_SIDECAR}, {_NO_SIDECAR})"
+    rows = connection.execute(f"SELECT {columns} FROM {OWN_SCHEMA}.versions")  # noqa: S608  # our own names
+    return (Version(*row) for row in iter(rows.fetchone, None))
 
 
 def staged_partitions(connection: Connection, asset: str) -> set[str]:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import dagster as dg
+import duckdb
 import fsspec
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import comity
@@ -17,6 +22,7 @@ from comity.dagster_bridge import partner_assets, partner_sensor
 from comity.node.client import NodeError
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.clock import SystemClock
+from comity.steps.storage.port import Slot
 from s3_server import bucket, s3_server
 from scripted import copy, files, make
 from studies import (
@@ -46,6 +52,17 @@ def withdraw(place: dict, *names: str) -> None:
 
 def holding(folder: str | Path) -> list[str]:
     return sorted(path for path, data in files(folder).items() if GONE in data)
+
+
+def declined(*words: object) -> str:
+    """The output of a command whose question a person at a terminal answers with no."""
+    keyboard, terminal = os.openpty()
+    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
+        keys.write(b"n\n")
+        command = [Path(sys.executable).with_name("comity"), *map(str, words)]
+        return subprocess.run(
+            command, stdin=stdin, capture_output=True, text=True, check=False, timeout=60
+        ).stdout
 
 
 def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
@@ -216,3 +233,62 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
         north.comity("audit", "--out", "report", "--coalition", "study")
         page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
         assert re.search(rf"{RELEASED} +2 .* 1 of 1 +0 of 2", page)
+
+
+def test_a_database_is_written_anew_before_a_deletion_is_signed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        north, database = here.member(NORTH), Path("own/tables.duckdb")
+        here.found("study", [north], policy({"*/**": "internal"}), RULE)
+        ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}
+        lists = {"home": north.home, "store": "lists"}
+        words = ("node", "prune", "--out-of-date", database)
+        withdraw(lists)
+        # The first version is in a file. The second has no table any more, but its rows are in the database's file.
+        make("released", **lists)
+        for _ in range(3):
+            make("released", **ours)
+        for month in ("jan", "feb"):
+            copy("released", comity.Asset("months/naïve", partition=month), **ours)
+        make("other", pd.DataFrame({"kind": pd.Categorical(["b", "a"])}), **ours)
+        with duckdb.connect(database) as connection:
+            connection.execute("CREATE TABLE notes AS SELECT 'mine' AS text")
+        withdraw(lists, GONE.decode())
+        make(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
+        eventually(lambda: len(north.bridge.out_of_date("store")) == 6)
+
+        def deleted() -> int:
+            return sum(version.is_deleted for version in north.bridge.out_of_date("store"))
+
+        listed = north.comity(*words)
+        assert [len(version["files"]) for version in listed["versions"]] == [1, 1, 0, 1, 1]
+        assert (listed["removed"], listed["elsewhere"]) == (False, [RELEASED])
+        assert "Delete these tables, and tell the partners?" in declined(*words, "--home", north.home)
+        Path("link").hardlink_to(database)
+        assert "hard link" in north.says(*words, "--yes", status=1)
+        Path("link").unlink()
+        # The tables are dropped, and then the new file cannot be made.
+        Path(f"{database}.tmp").touch()
+        assert "cannot be written anew" in north.says(*words, "--yes", status=1)
+        Path(f"{database}.tmp").unlink()
+        assert (holding("own"), deleted()) == ([str(database)], 0)
+
+        north.comity(*words, "--yes")
+        assert (holding("own"), deleted()) == ([], 5)
+        assert (list(files("own")), database.stat().st_mode & 0o777) == ([str(database)], 0o640)
+        assert north.comity(*words, "--yes")["versions"] == []
+        with duckdb.connect(database) as connection:
+            assert connection.sql('FROM months."naïve", notes').fetchall() == [("feb", "Ada", "mine")]
+            with pytest.raises(duckdb.Error, match="materialize it again"):
+                connection.sql("FROM released").fetchall()
+        with comity.step(inputs=["other"], outputs=["unused"], **ours) as step:
+            assert list(step.read("other")["kind"].cat.codes) == [1, 0]
+        assert make("released", **ours).versions[0].rows == 2
+
+        # A killed step has left a table, which may have the rows of a version.
+        withdraw(lists, GONE.decode(), "Cy_zq")
+        eventually(lambda: len(north.bridge.out_of_date("store")) == 7)
+        storage = ours["store"].in_place
+        storage.stage(Slot(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
+        assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]
+        assert deleted() == 5
