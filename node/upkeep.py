@@ -21,7 +21,7 @@ from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
 from comity.node.intents.runs.holding import withdraw_overtaken
 from comity.node.intents.runs.observing import note_alive
-from comity.node.intents.work.old_versions import MISSING_S, marked_and_missing
+from comity.node.intents.work.old_versions import MISSING_S, last_withdrawal, marked_and_missing
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
@@ -164,14 +164,18 @@ class Upkeep:
         """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
 
         Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
-        erases withheld values that are too old.
+        erases withheld values that are too old. After a withdrawal it erases all earlier values, because it does not
+        know which are the person's.
         """
-        forget_at = trio.current_time()
+        forget_at, last_seen = trio.current_time(), 0
         while True:
-            if trio.current_time() >= forget_at:
+            withdrawn_at = await self.service.call(partial(last_withdrawal, self.core))
+            if trio.current_time() >= forget_at or withdrawn_at > last_seen:
                 kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
-                await self.service.call(partial(self.core.store.forget_withheld, kept_since))
-                forget_at += FORGET_EVERY_S
+                await self.service.call(
+                    partial(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
+                )
+                forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
             changed, written = self.service.governance_changed(), self._written()
             await self.service.unharmed("this node", self.refresh)
             if withdrawn := await self.service.call(partial(withdraw_overtaken, self.core)):

@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client.value_forms import key_id
+from comity.node.fates import SHARED_KEY
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import PRODUCTION
 
 SECRET_BYTES: Final = 32
-SHARED_NAMES: Final = r"shared-[a-z][a-z0-9_]{0,63}(?:\.[0-9a-f]{32})?\.secret"
-"""The file of a shared key names its purpose and its coalition. A key of an earlier release has no coalition."""
 _HANDED: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
 
 
@@ -56,7 +55,7 @@ def _secret(path: Path) -> bytes:
 def shared_place(home: Home, purpose: str, coalition: bytes | None = None) -> Path:
     """Raises: ConfigError: the text is not the name of a purpose."""
     name = f"shared-{purpose}.secret"
-    if not re.fullmatch(SHARED_NAMES, name):
+    if not re.fullmatch(SHARED_KEY, name):
         raise ConfigError(f"{purpose!r:.80} is not a purpose: a purpose has a-z, 0-9 and `_`")
     return home.keys / (name if coalition is None else f"shared-{purpose}.{coalition.hex()[:32]}.secret")
 

@@ -1,6 +1,6 @@
 """The files of one node in its home. Only the owner may look into it.
 
-The layout is written here and nowhere else.
+`comity.node.fates` says what backups, restores, prunings, new keys and withdrawals do to each of them.
 """
 
 from __future__ import annotations

@@ -23,7 +23,6 @@ from comity.protocol.sealing import secret_id
 SECRET_BYTES: Final = 32
 IDS_BYTES_MAX: Final = 65_536
 """Thousands of secrets."""
-SEALING_NAMES: Final = r"sealing(?:-[0-9a-f]{16}\.secret|\.ids)"
 _IDS: Final = "sealing.ids"
 
 

@@ -26,15 +26,13 @@ from typing import IO, Final
 import msgspec
 
 from comity import __version__
+from comity.node.fates import FILES, fate_of
 from comity.node.home.config import Config, read_config, write_config
-from comity.node.home.data_keys import SHARED_NAMES
-from comity.node.home.home import ORGANIZATION_KEY, TRANSPORT_KEY, Home
-from comity.node.home.keystore import companion
+from comity.node.home.home import Home
 from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device, sync_folder
-from comity.node.home.restores import RESTORES_FILE
-from comity.node.home.sealing_secrets import SEALING_NAMES, files_for_backup, keep_backed_up
+from comity.node.home.sealing_secrets import files_for_backup, keep_backed_up
 from comity.node.signing.hand import now
-from comity.node.store.snapshot import reading, require_sound, snapshot
+from comity.node.store.snapshot import require_sound, snapshot
 from comity.protocol.errors import ConfigError
 
 MANIFEST: Final = "backup.json"
@@ -52,17 +50,6 @@ OPENLINEAGE: Final = "openlineage-token"
 """The name of the token for the OpenLineage endpoint in a backup."""
 LOGIN: Final = "login.secret"
 """The file in which a restored node looks for the client secret of its provider. No backup holds that secret."""
-_STORES: Final = re.compile(r"(agents|store(-[0-9a-f]{32})?)\.sqlite3")
-"""The names of the stores of all coalitions, and of the file with the requests of agents."""
-_LARGE: Final = re.compile(rf"{_STORES.pattern}|subjects/[0-9a-f]{{64}}\.index")
-_NAMES: Final = re.compile(
-    r"(node|card)\.toml|(signed-successors|observed|restored)\.json|keys/data\.secret"
-    rf"|keys/{SHARED_NAMES}|keys/{SEALING_NAMES}"
-    r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
-    rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_LARGE.pattern}|{WEBHOOK}"
-    rf"|{OPENLINEAGE}"
-)
-"""The names of all files that a backup may hold. Keys that sign and tokens of the API are not among them."""
 
 
 class FileEntry(msgspec.Struct, frozen=True):
@@ -112,6 +99,12 @@ def write_backup(
     home, config = Home(home.path), read_config(home.config)
     if not home.coalition.exists():
         raise ConfigError(f"{home.path} belongs to no coalition yet, so there is nothing to back up")
+    for place in home.places():
+        if not place.coalition.exists():
+            raise ConfigError(
+                f"{place.coalition} is missing, and a node from this backup would forget that coalition's rules: run"
+                " `comity node doctor`"
+            )
     if target.exists() and not force:
         raise ConfigError(f"{target}: this file exists already; --force overwrites it")
     require_no_device(target)
@@ -122,22 +115,15 @@ def write_backup(
         for name, data in (small | sealing).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(data)
-        if home.agent_requests.exists():
-            # Before the stores, which then hold every intent that a request names.
-            with reading(home.agent_requests) as connection:
-                connection.execute("VACUUM INTO ?", (str(folder / home.agent_requests.name),))
-        for each in home.coalitions():
-            store, copy = each.store_at(config.store), folder / each.store.name
-            if store.exists():
-                told("copying the store")
-                snapshot(store, copy)
-                told("checking the copy")
-                require_sound(copy)
+        for name, database in _databases(home, config):
+            told("copying the store")
+            snapshot(database, folder / name)
+            told("checking the copy")
+            require_sound(folder / name)
         told("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
         # An index is on disk before a record names it, and never changes.
-        indexes = {f"subjects/{path.name}": path for path in home.path.glob("subjects/*.index")}
-        paths |= {name: path for name, path in indexes.items() if _LARGE.fullmatch(name)}
+        paths |= _present(home, "large")
         manifest = Manifest(
             comity_backup=FORMAT,
             made=begun,
@@ -155,25 +141,28 @@ def write_backup(
     return manifest
 
 
+def _present(home: Home, backup: str) -> dict[str, Path]:
+    """The files of a home that have one fate in a backup, by their names."""
+    with _translated(home.path, "read"):
+        paths = [path for file in FILES if file.backup == backup for path in file.present(home.path)]
+    return {path.relative_to(home.path).as_posix(): path for path in paths}
+
+
+def _backup_of(name: str) -> str:
+    fate = fate_of(name)
+    return fate.backup if fate is not None else "left out"
+
+
+def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
+    """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
+    stores = {each.store.name: each.store_at(config.store) for each in home.coalitions()}
+    others = {name: path for name, path in _present(home, "database").items() if not name.startswith("store")}
+    return [(name, path) for name, path in (others | stores).items() if path.exists()]
+
+
 def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
-    """Yield the name and path of each existing file that a backup includes, except the store."""
-    keys = (
-        home.key(TRANSPORT_KEY),
-        companion(home.key(TRANSPORT_KEY)),
-        companion(home.key(ORGANIZATION_KEY)),
-    )
-    named = [home.config, home.card, home.signed_successors, home.observed, home.data_secret, *keys]
-    named += [home.path / RESTORES_FILE, *sorted(home.keys.glob("shared-*.secret"))]
-    for each in home.coalitions():
-        named += [
-            each.coalition,
-            each.roots,
-            each.left,
-            *sorted(each.roots_of(0).parent.glob("epoch-*.toml")),
-        ]
-    for path in named:
-        if path.exists():
-            yield path.relative_to(home.path).as_posix(), path
+    """Yield the name and path of each file that a backup copies. The settings say where two secrets are."""
+    yield from _present(home, "copied").items()
     for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
         if secret:
             yield name, home.path / secret
@@ -242,7 +231,7 @@ def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Mani
     )
     if kept != config:
         write_config(home.config, kept, replace=True)
-    for name in filter(_STORES.fullmatch, manifest.files):
+    for name in (name for name in manifest.files if _backup_of(name) == "database"):
         told("checking the store")
         require_sound(home.path / name)
     return manifest
@@ -285,7 +274,8 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
     if "node.toml" not in manifest.files:
         raise ConfigError(f"{source}: this is not a backup of a node: it has {len(manifest.files)} files")
     for name, entry in manifest.files.items():
-        if not _NAMES.fullmatch(name) or (not _LARGE.fullmatch(name) and entry.bytes > FILE_BYTES_MAX):
+        backup = _backup_of(name)
+        if backup == "left out" or (backup == "copied" and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
                 f"{source}: this is not a backup of a node: it has a file {name!r:.80} of {entry.bytes} bytes"
             )

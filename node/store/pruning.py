@@ -10,10 +10,12 @@ import shutil
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
+from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from comity.node.fates import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
 from comity.node.store.rows import PRUNED, record_of
@@ -31,29 +33,12 @@ _NEWEST: Final = (
     "SELECT row, max(own_index) FROM records WHERE own_index IS NOT NULL GROUP BY coalition, log",
 )
 """The next record gets the number after these, so they stay."""
-_ORPHANS: Final = tuple(
-    f"DELETE FROM {table} WHERE {key} >= ? AND {key} < ? AND length({key}) > 0"  # noqa: S608  the names are below
-    f" AND NOT EXISTS (SELECT 1 FROM records WHERE records.{column} = {table}.{named})"
-    for table, key, column, named in (
-        ("subjects", "subject", "row", "row"),
-        ("inputs", "version", "row", "row"),
-        ("once", "slot", "row", "row"),
-        ("withheld", "intent", "id", "intent"),
-        ("runs", "intent", "id", "intent"),
-        ("intents", "intent", "id", "intent"),
-    )
-)
-"""Rows about records that are gone, in a range of keys."""
-_ORPHANED_OUTPUTS: Final = "DELETE FROM outputs WHERE row NOT IN (SELECT row FROM records)"
-"""`versions` needs no such statement, because every actuation stays."""
-_UNUSED_LISTS: Final = (
-    "DELETE FROM file_lists WHERE digest NOT IN (SELECT value FROM sources, json_each(lists))"
-)
 _LEAVES: Final = """
 SELECT count(*), coalesce(max(position) + 1, 0) FROM leaves CROSS JOIN records USING (id)
 WHERE +row IN (SELECT value FROM json_each(?))
 """
-_BYTES: Final = 256
+_RANGES: Final = list(pairwise([*(bytes([first]) for first in range(256)), b"\xff" * 64]))
+"""Ranges of keys, so that no transaction is large."""
 
 
 class PrunedStore:
@@ -158,15 +143,18 @@ class PrunedStore:
 
     def remove_orphans(self) -> None:
         """Remove what the store keeps about records that are gone."""
-        with self._translated:
-            self._connection.execute(_ORPHANED_OUTPUTS)
-            self._connection.execute(_UNUSED_LISTS)
-        for first in range(_BYTES):
-            last = bytes([first + 1]) if first + 1 < _BYTES else b"\xff" * 64
-            for statement in _ORPHANS:
+        for name, table in TABLES.items():
+            if table.pruning in ("stays", "unneeded"):
+                continue
+            key = table.pruned_by
+            statement = f"DELETE FROM {name} AS pruned WHERE {table.pruning}"  # noqa: S608  our own text
+            if key:
+                statement += f" AND {key} >= ? AND {key} < ? AND length({key}) > 0"
+            ranges: Sequence[Sequence[bytes]] = [*_RANGES] if key else [()]
+            for bounds in ranges:
                 with self._translated, self._connection:
                     self._connection.execute("BEGIN IMMEDIATE")
-                    self._connection.execute(statement, (bytes([first]), last))
+                    self._connection.execute(statement, bounds)
 
     def compact(self) -> bool:
         """Give the free space back to the disk. Returns False if the disk has too little room for the copy."""

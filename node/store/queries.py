@@ -256,13 +256,15 @@ class Store(Database):
                 self.forget(type(derived), *astuple(derived))
             self._run(statements.SET_BODY, body=None, erased=1, row=row)
             outermost = self._depth == 1
-        if outermost:
-            # The WAL contains the page with the body until it is written back into the file.
-            with self._write_lock, self._read_lock, self._translated:
-                busy, *_ = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-            if busy:
-                raise StoreError(f"store {self._path}: another program reads it, so the body is not gone yet")
+        if outermost and not self._empty_log():
+            raise StoreError(f"store {self._path}: another program reads it, so the body is not gone yet")
         return not bodiless
+
+    def _empty_log(self) -> bool:
+        """Empty the WAL, which has the pages with erased bytes. Returns False if another program still reads it."""
+        with self._write_lock, self._read_lock, self._translated:
+            busy, *_ = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        return not busy
 
     def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         """Records of a coalition's governance logs in the order of their arrival here, after the position `after`.
@@ -566,7 +568,10 @@ class Store(Database):
     def forget_withheld(self, before: int) -> None:
         """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
         with self.batch():
-            self._run(statements.FORGET_WITHHELD, before=before, none=pack([]))
+            erased = self._run(statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
+            outermost = self._depth == 1
+        if erased and outermost:
+            self._empty_log()
 
     def save_observation(self, row: Observation) -> None:
         """Keep the newest state of an observation, by its asset and its reason."""

@@ -32,7 +32,9 @@ def snapshot(store: Path, target: Path) -> None:
     with reading(store) as connection:
         connection.execute("VACUUM INTO ?", (str(target),))
     with TranslatedErrors(target), closing(sqlite3.connect(target)) as copy:
-        copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
+        # The file with the requests of agents has no facts.
+        if copy.execute("PRAGMA table_info(facts)").fetchall():
+            copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
         copy.commit()
 
 

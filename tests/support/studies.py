@@ -42,6 +42,7 @@ from comity.protocol.editions import Edition
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import KINDS
 from command_line import comity
+from home_contents import without_fate
 from houses import DEADLINE_S, EarlierClock, LocalTransport, short_folder
 from memory_network import MemoryNetwork
 from organizations import CONTEXT, DIGEST
@@ -259,7 +260,7 @@ class Studies:
 
 @contextmanager
 def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
-    """Nodes run inside of it. It fails if one of them has logged a defect, other than the events that are expected."""
+    """Nodes run inside of it. It fails if one has logged an unexpected defect, or keeps a thing without a fate."""
     ready, made, failures = threading.Event(), [], []
 
     async def serve(place: Path) -> None:
@@ -291,6 +292,8 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
             defects = [line for line in defects if line["event"] not in expected]
             assert not failures, failures
             assert not defects, defects
+        for settings in place.glob("*/node.toml"):
+            assert not (strays := without_fate(settings.parent)), f"declare these in node/fates.py: {strays}"
 
 
 @contextmanager

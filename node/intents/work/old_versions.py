@@ -52,6 +52,17 @@ def old_versions(core: Core, place: str, after: str) -> Iterator[list[OldVersion
     yield found
 
 
+def last_withdrawal(core: Core) -> int:
+    """When a version last went out of date in any coalition of the node; 0 if none has."""
+    reports = (
+        report
+        for coalition in core.coalitions
+        for report in (*coalition.holdings.every(Verification), *coalition.holdings.every(Observation))
+    )
+    times = (report.header.at for report in reports if says_out_of_date(report.body))
+    return max((at for at in times if at <= core.clock.now()), default=0)
+
+
 def marked_and_missing(core: Core, held: set[bytes]) -> tuple[bytes, ...]:
     """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `held`."""
     marks = (each for each in core.holdings.every(Observation) if each.member != core.identity.member)

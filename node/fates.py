@@ -1,0 +1,180 @@
+"""The fate of each file and each table of a home: in a backup, a restore, a pruning, a new key and a withdrawal.
+
+Backup, restore and pruning read this module. `tests/node/maintenance/test_fates.py` compares the rest with what a node
+does, and tests with whole nodes fail if a home has a file or a table that is missing here.
+
+A new key is that of `comity key renew`. A withdrawal is the end of a list's period, and the deletion of own files.
+Unless a row says otherwise, these two and a pruning leave a thing as it is.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import KW_ONLY, dataclass
+from pathlib import Path
+from typing import Final, Literal, TypeAlias
+
+Change: TypeAlias = Literal["stays", "changes", "erased"]
+"""A table that `stays` may get further rows. `erased` is about the values of tables that a file or a table holds."""
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """The files of one kind.
+
+    Attributes:
+        name: a regular expression for each part of the path in the home, with slashes between them.
+        backup: `large` files never change, so they need no copy first. SQLite copies a `database`.
+        restore: the file is as in the backup; the restore `changes` that; the restore or the node makes it `anew`; or
+            it is `lost`.
+        why: the reason for a fate that is not obvious.
+    """
+
+    name: str
+    backup: Literal["copied", "large", "database", "left out"]
+    restore: Literal["returns", "changes", "anew", "lost"]
+    why: str = ""
+    _: KW_ONLY
+    pruning: Change = "stays"
+    new_key: Change = "stays"
+    withdrawal: Change = "stays"
+    per_coalition: bool = False
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The files of the first coalition lie in the home itself, and the others in their folders."""
+        return (self.name, f"{_FURTHER}/{self.name}") if self.per_coalition else (self.name,)
+
+    def present(self, home: Path) -> list[Path]:
+        """Raises: OSError: a folder cannot be listed."""
+        return [path for name in self.names for path in _matching(home, name.split("/"))]
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table. A backup holds it, with its database.
+
+    Attributes:
+        restore: its rows return. With `renewed`, the node does not rely on them, because the store is a copy.
+        pruning: `unneeded` rows go (`maintenance/pruning.py`), or the rows that meet a condition in SQL.
+        pruned_by: a key of bytes. The table is large, and is pruned in ranges of that key.
+    """
+
+    restore: Literal["returns", "renewed"] = "returns"
+    _: KW_ONLY
+    pruning: str = "stays"
+    pruned_by: str = ""
+    new_key: Change = "stays"
+    withdrawal: Change = "stays"
+
+
+_FURTHER: Final = "coalitions/[0-9a-f]{32}"
+_KEY: Final = r"\.(pem|pub\.json)"
+_STORE: Final = r"store(-[0-9a-f]{32})?\.sqlite3"
+SHARED_KEY: Final = r"shared-[a-z][a-z0-9_]{0,63}(\.[0-9a-f]{32})?\.secret"
+"""The file of a shared key names its purpose and its coalition. A key of an earlier release has no coalition."""
+
+FILES: Final = (
+    # Settings and rules
+    File(r"node\.toml", "copied", "changes", "a restore puts the store and the secrets into the home"),
+    File(r"card\.toml", "copied", "changes", new_key="changes"),
+    File(r"coalition\.toml", "copied", "changes", new_key="changes", per_coalition=True),
+    File(r"roots\.toml", "copied", "returns", per_coalition=True),
+    File(r"roots/epoch-[0-9]{1,9}\.toml", "copied", "returns", per_coalition=True),
+    File(r"left", "copied", "returns", per_coalition=True),
+    File(r"reach\.json", "left out", "anew", per_coalition=True),
+    File(r"proposals/.+", "left out", "anew", "the store has their records", per_coalition=True),
+    File(r"signed-successors\.json", "copied", "returns", "the organization never signs two successors"),
+    File(r"observed\.json", "copied", "returns"),
+    File(r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"),
+    File(r"comity-node\.service", "left out", "lost", "it names paths of the old machine"),
+    # Records and notes
+    File(_STORE, "database", "changes", pruning="changes", new_key="changes", withdrawal="changes"),
+    File(r"agents\.sqlite3", "database", "returns", "it has what agents asked, and no rows that they got"),
+    File(r"subjects/[0-9a-f]{64}\.index", "large", "returns", "a person who has withdrawn may still ask"),
+    File(r"given-away/[0-9a-f]{32}\.json", "copied", "returns", "the copies outlast the node"),
+    File(r"(assets-of-partners|partner-assets|partner-copies)\.json", "left out", "anew", "they are caches"),
+    File(r"rules\.sha256", "left out", "anew", "only a local node has it"),
+    File(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
+    File(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
+    File(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
+    File(r"logs/.+", "left out", "lost"),
+    # Keys and secrets. The holder of a backup cannot sign, and cannot call the API.
+    File(rf"keys/node{_KEY}", "left out", "anew", new_key="changes"),
+    File(rf"keys/ballot.*{_KEY}", "left out", "lost", "earlier keys of the node", new_key="changes"),
+    File(rf"keys/(node|transport)\.(next|after-theft){_KEY}", "left out", "lost", new_key="changes"),
+    File(rf"keys/transport{_KEY}", "copied", "returns", "only a theft or a loss replaces it"),
+    File(r"keys/organization\.pem", "left out", "lost"),
+    File(r"keys/organization\.pub\.json", "copied", "returns"),
+    File(r"keys/(devices\.json|salt\.secret)", "left out", "anew", "they serve a key that is in a device"),
+    File(r"keys/data\.secret", "copied", "returns", "pseudonyms and indexes rest on it"),
+    File(rf"keys/{SHARED_KEY}", "copied", "returns"),
+    File(r"keys/sealing(-[0-9a-f]{16}\.secret|\.ids)", "copied", "returns", "a backup makes the secret"),
+    File(r"notify-secret|openlineage-token", "copied", "returns", "the settings may have them elsewhere"),
+    File(r"login\.secret", "left out", "lost", "its holder could act as the page"),
+    File(r"tokens/(bridge|operator|reader)", "left out", "anew"),
+    File(r"workers/.+", "left out", "lost", "a token may have been revoked since the backup"),
+    # Files of a process, and drafts that a killed process has left
+    File(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
+    File(rf"({_STORE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"),
+    File(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
+    File(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
+)
+"""A backup looks for its files part by part. The names of other files only have to match as a whole."""
+
+_WITHOUT_RECORD: Final = "NOT EXISTS (SELECT 1 FROM records WHERE records.{} = pruned.{})"
+_ROW_IS_GONE: Final = _WITHOUT_RECORD.format("row", "row")
+_INTENT_IS_GONE: Final = _WITHOUT_RECORD.format("id", "intent")
+
+TABLES: Final = {
+    # Records, and their indices. Every actuation stays, so `versions` and `heads` do.
+    "records": Table(pruning="unneeded"),
+    "subjects": Table(pruning=_ROW_IS_GONE, pruned_by="subject"),
+    "inputs": Table(pruning=_ROW_IS_GONE, pruned_by="version"),
+    "once": Table(pruning=_ROW_IS_GONE, pruned_by="slot"),
+    "outputs": Table(pruning=_ROW_IS_GONE),
+    "versions": Table(),
+    "heads": Table(withdrawal="changes"),
+    # Requests, and what they have left
+    "intents": Table(pruning=_INTENT_IS_GONE, pruned_by="intent"),
+    "runs": Table(pruning=_INTENT_IS_GONE, pruned_by="intent"),
+    "withheld": Table(pruning=_INTENT_IS_GONE, pruned_by="intent", withdrawal="erased"),
+    "observations": Table(),
+    "sources": Table(),
+    "file_lists": Table(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
+    "requests": Table(),
+    # The logs. A new key begins a new log behind the old one.
+    "leaves": Table(),
+    "subtrees": Table(),
+    "logs": Table(),
+    "checkpoints": Table(),
+    "witnessed": Table(),
+    "cosigned": Table(),
+    # The outbox of OpenLineage. A restored node sends again what it has sent since the backup.
+    "lineage_outbox": Table(),
+    "lineage_failures": Table(),
+    "datasets": Table(),
+    # Notes about the store itself
+    "facts": Table("renewed", new_key="changes"),
+    "cursors": Table(),
+    "verified_marks": Table("renewed", new_key="changes"),
+    "losses": Table("renewed"),
+    "regained": Table("renewed"),
+    "ballots_recalled": Table("renewed"),
+    "carried_over": Table("renewed"),
+}
+"""The tables of each store, and `requests` of `agents.sqlite3`. A condition calls its table `pruned`."""
+
+
+def fate_of(name: str) -> File | None:
+    """The fate of a file, by its path in the home; None if a node writes no such file."""
+    return next((file for file in FILES for pattern in file.names if re.fullmatch(pattern, name)), None)
+
+
+def _matching(path: Path, parts: list[str]) -> list[Path]:
+    if not parts:
+        return [path]
+    inside = sorted(path.iterdir()) if path.is_dir() else []
+    return [
+        file for entry in inside if re.fullmatch(parts[0], entry.name) for file in _matching(entry, parts[1:])
+    ]
