@@ -44,7 +44,7 @@ from world import FOUR
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-FIRST, SECOND, THIRD = "b058463", "9728908", "19b90f8f"
+FIRST, SECOND, THIRD, FOURTH = "b058463", "9728908", "19b90f8f", "d07f2370"
 
 
 @pytest.fixture(params=[FIRST])
@@ -170,7 +170,7 @@ def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
     assert [each for each in lines if each["level"] == "error"] == []
 
 
-def upgrade_one_by_one(members: list[Organization]) -> None:
+def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) -> None:
     """Old nodes and new ones decide together, and read what the others have made."""
     first, *others = members
     automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
@@ -181,14 +181,18 @@ def upgrade_one_by_one(members: list[Organization]) -> None:
     first.make(first.step("plain/reader", "plain/before"))
     for number, each in enumerate(members):
         each.kill()
-        proof = prove_two_histories(first, others[-1]) if number == 0 else b""
+        proof = prove_two_histories(first, others[-1]) if number == 0 and not have_logs else b""
         each.__class__ = Organization
         each.start()
         assert each.ready()["ready"]
         each.comity("node", "status", "--until", "all", "--within", "60")
         if number == 0:
             read_an_indexed_version(first, others[-1])
-            bear_with_logs(first, others[-1], proof)
+            if have_logs:
+                asked = AuditClient(NodeClient.of_home(first.home, "reader")).checkpoint()
+                assert asked["cosigned"] == [f"{others[-1].member}/node/n1"]
+            else:
+                bear_with_logs(first, others[-1], proof)
         # Old nodes ask new ones, and new ones old ones; each reads what the other has made.
         for by in (first, others[-1]):
             answer = by.step(f"plain/after-{number}-{by.member.partition('.')[0]}")
@@ -215,18 +219,20 @@ def upgrade_the_rules(members: list[Organization]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("released", "edition"), [(SECOND, Edition.SECOND), (THIRD, Edition.THIRD)], indirect=["released"]
+    ("released", "edition"),
+    [(SECOND, Edition.SECOND), (THIRD, Edition.THIRD), (FOURTH, Edition.FOURTH)],
+    indirect=["released"],
 )
 def test_members_of_a_later_release_upgrade_one_by_one(
     released: Path, edition: Edition, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
-    if edition is Edition.SECOND and not thorough:
-        pytest.skip("the next test decides with a node of this release: set COMITY_THOROUGH=1")
+    if edition < Edition.FOURTH and not thorough:
+        pytest.skip("other tests decide with an earlier release and with a later one: set COMITY_THOROUGH=1")
     Released.source = released
     found_under(edition, monkeypatch)
     with founded_organizations(kind=Released, names=FOUR[:2]) as members:
         monkeypatch.undo()
-        upgrade_one_by_one(list(members.values()))
+        upgrade_one_by_one(list(members.values()), have_logs=edition >= Edition.FOURTH)
         upgrade_the_rules(list(members.values()))
         first = members[FOUR[0]]
         assert first.step("plain/later", "plain/before").outcome == "execute"
