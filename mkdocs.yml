@@ -115,6 +115,7 @@ nav:
           - spec/lineage.md
           - spec/crossing.md
           - spec/recognition.md
+          - spec/clearance.md
           - spec/causes.md
           - spec/bundle.md
           - spec/logs.md

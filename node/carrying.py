@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 import structlog
 import trio
@@ -19,11 +19,13 @@ from comity.attestation.machines.carrying import Carrier, Collection, Looked
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import AskAgain
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.heads import own_heads
 from comity.node.core.service import PULL_TIMEOUT_S, Service
 from comity.node.core.vouching import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
+from comity.node.intents.work.vouchers import voucher_request
 from comity.node.messages.terms import cause_form
 from comity.node.store.rows import DAY_S
 from comity.protocol.errors import DecodeError
@@ -164,11 +166,18 @@ class _Border:
             looked |= await upper.call(
                 partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
             )
-        is_whole = True
-        for collection in await upper.call(self._planned, looked, doubted):
+        collections = await upper.call(self._planned, looked, doubted)
+        held = await self._not_cleared(
+            [crossing for due in collections for crossing in due.request.crossings]
+        )
+        if held:
+            # The other crossings of a statement do not wait for them.
+            cleared = {entry: looked[entry] for entry in looked.keys() - held}
+            collections = await upper.call(self._carrier.plan, cleared, core.clock.now())
+        is_whole = not held
+        for collection in collections:
             await self._collect(collection)
-            await upper.call(self._publish, collection)
-            is_whole &= collection.is_complete
+            is_whole &= await upper.call(self._publish, collection)
         if not is_whole:
             self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
             self._due = min(self._due, trio.current_time() + self._pause)
@@ -185,6 +194,27 @@ class _Border:
         if said := [*carrier.newer_epochs(now), *taken_back]:
             core.publish(said)
         return carrier.plan(looked, now)
+
+    async def _not_cleared(self, crossings: Sequence[ToVouch]) -> set[bytes]:
+        """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
+
+        def held_back(some: Sequence[ToVouch]) -> list[bytes]:
+            held = (crossing for crossing in some if self._cleared([crossing]) is None)
+            return [crossing.entry(self.upper.core.coalition) for crossing in held]
+
+        entries: set[bytes] = set()
+        for at in range(0, len(crossings), AT_ONCE):
+            entries.update(await self.upper.call(held_back, crossings[at : at + AT_ONCE]))
+        return entries
+
+    def _cleared(self, crossings: Sequence[ToVouch]) -> Cleared[Literal["voucher"]] | None:
+        """The clearance of some crossings. Without one, the reason is noted."""
+        try:
+            return clear(voucher_request(self.lower.core, crossings))
+        except NotCleared as refusal:
+            entries = [crossing.entry(self.upper.core.coalition) for crossing in crossings]
+            self._note(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
+            return None
 
     async def _collect(self, collection: Collection) -> None:
         """Ask all members, until a quorum has signed or all have answered."""
@@ -212,13 +242,19 @@ class _Border:
                 for member in sorted(members):
                     nursery.start_soon(lower.unharmed, member, partial(ask, member))
 
-    def _publish(self, collection: Collection) -> None:
-        core = self.upper.core
-        self._note(
-            collection.request.statement.entries, None if collection.is_complete else collection.lack()
-        )
-        if collection.is_complete:
-            core.publish(self._carrier.voucher(collection, core.clock.now()))
+    def _publish(self, collection: Collection) -> bool:
+        """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
+        if not collection.is_complete:
+            self._note(collection.request.statement.entries, collection.lack())
+            return False
+        cleared = self._cleared(collection.request.crossings)
+        if cleared is not None:
+            self._sign(cleared, collection)
+        return cleared is not None
+
+    def _sign(self, cleared: Cleared[Literal["voucher"]], collection: Collection) -> None:
+        self._note(collection.request.statement.entries, None)
+        self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
 
     def _note(self, entries: Sequence[bytes], cause: Cause | None) -> None:
         """Keep the reason why some crossings have no voucher, and log it if it is new."""

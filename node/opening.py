@@ -14,6 +14,7 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey, key_id
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.machines.holdings import Admission
+from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of
@@ -30,7 +31,7 @@ from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.owner_files import write_file
 from comity.node.home.restores import follow_restores, read_restores, renewing
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
-from comity.node.intents.work import keys
+from comity.node.intents.work import keys, vouchers
 from comity.node.maintenance.audit_mode import SignedAuditMode
 from comity.node.maintenance.kept_proposals import resume_proposals
 from comity.node.maintenance.set_back import is_set_back, note_set_back
@@ -309,8 +310,15 @@ def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics
     core.keeper = ReachKeeper(house.home)
     core.has_left = house.home.left.exists
     core.observed = SignedAuditMode(house.home)
-    core.give_keys = partial(keys.for_peer, core, house.home)
+    _connect_clearance(core, house.home)
     return core
+
+
+def _connect_clearance(core: Core, home: Home) -> None:
+    """Give a core its answers that need clearance. Without them it gives no key, no word and no rollback."""
+    core.give_keys = partial(keys.for_peer, core, home)
+    core.give_word = partial(vouchers.for_carrier, core)
+    core.may_roll_back_to = partial(may_roll_back_to, core)
 
 
 def _has_stopped(house: HomeContents, own: OwnLog, key: bytes) -> bool:

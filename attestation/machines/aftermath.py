@@ -10,7 +10,7 @@ Spec: docs/spec/lineage.md section 5.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
@@ -166,15 +166,22 @@ def versions_before(holdings: Holdings, made: Made) -> Iterator[Made]:
 
 
 def take_back(
-    holdings: Holdings, author: Author, made: Made, now: int, *, is_newest: bool
+    holdings: Holdings,
+    author: Author,
+    made: Made,
+    now: int,
+    *,
+    is_newest: bool,
+    is_cleared: Callable[[Made], bool],
 ) -> SignedRecord | None:
     """Take back this organization's own version if a verification that counts has failed.
 
-    The newest version of a slot is rolled back if the work is reversible, and an earlier version is sound and has no
+    The newest version of a slot is rolled back if the work is reversible, and an earlier version is cleared and has no
     more than the permit of this one allows. Otherwise the version is quarantined.
 
     Args:
         is_newest: whether the version counts as the newest of its slot.
+        is_cleared: whether the node clears an earlier version for a rollback.
 
     Returns the record that takes the version back; None if there is nothing to take back.
     """
@@ -184,7 +191,7 @@ def take_back(
     if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
-    if is_newest and _can_be_put_back(holdings, made, now):
+    if is_newest and _can_be_put_back(holdings, made, is_cleared):
         outcome = "rolled_back"
     body = msgspec.structs.replace(
         made.body, salt=NO_SALT, metering=Metering(authority=made.body.metering.authority)
@@ -206,8 +213,8 @@ def take_back(
         return None
 
 
-def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
-    """Whether the work is reversible by its intent, and an earlier version is sound and keeps to the newer permit.
+def _can_be_put_back(holdings: Holdings, made: Made, is_cleared: Callable[[Made], bool]) -> bool:
+    """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
 
     Versions in one of the realms `APART` replace no earlier version.
     """
@@ -217,9 +224,7 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
     withheld = set(permitted.columns_withheld(holdings.get))
     for before in versions_before(holdings, made):
         if not taken_back(holdings, before):
-            found = against(holdings, before, now)
-            is_whole = holdings.get(before.body.intent, Intent) is not None
-            return is_whole and found is not None and not found.codes and _is_held_to(before, made, withheld)
+            return is_cleared(before) and _is_held_to(before, made, withheld)
     return False
 
 
@@ -228,12 +233,12 @@ def _is_held_to(before: Made, made: Made, withheld: set[str]) -> bool:
     kept, wanted = (
         state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
     )
-    if not all(any(_is_as_strict(one, other) for one in kept) for other in wanted):
+    if not all(any(is_as_strict(one, other) for one in kept) for other in wanted):
         return False
     return withheld.isdisjoint(before.body.content.columns)
 
 
-def _is_as_strict(one: Obligation, other: Obligation) -> bool:
+def is_as_strict(one: Obligation, other: Obligation) -> bool:
     """Whether an obligation leaves out all that another one leaves out. A larger number leaves out more."""
     if one.code != other.code or one.parameters.keys() != other.parameters.keys():
         return False

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+import msgspec
+
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.judgement.case import Governance
@@ -125,15 +127,42 @@ def back_to_copy(
 
     Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
     """
-    governance, found = holdings.governance(), list[VerifiedRecord[Actuation]]()
-    policies = [bundle.policy for bundle in governance.bundles] if governance is not None else []
-    if member == made.member or not checks_versions(policies, made.header.governance, member):
+    if member == made.member or not _is_checked(holdings, made, member):
         return [made]
+    found: list[VerifiedRecord[Actuation]] = []
     for each in chain([made], versions_before(holdings, made)):
         found.append(each)
         if released(holdings, each, member) is not None and "rolled_back" not in taken_back(holdings, each):
             return found
     return []
+
+
+def _is_checked(holdings: Holdings, made: VerifiedRecord[Actuation], member: str) -> bool:
+    """Whether a member gets a version only with an approval of its own, by the policy here or by the writer's word.
+
+    Another coalition of the writer may ask for it. A version exists just before its store says that it waits, so the
+    word about the version before counts, too.
+    """
+    governance = holdings.governance()
+    policies = [bundle.policy for bundle in governance.bundles] if governance is not None else []
+    if checks_versions(policies, made.header.governance, member):
+        return True
+    return any(
+        {member, EVERYBODY} & {*recipients_waited_for(holdings, version)}
+        for version in _with_previous(holdings, made)
+    )
+
+
+def _with_previous(holdings: Holdings, made: VerifiedRecord[Actuation]) -> list[VerifiedRecord[Actuation]]:
+    return [made, *holdings.get_all([made.body.previous], Actuation)]
+
+
+def words_on_waiting(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Iterator[AnyRecord]:
+    """The records by which a reader knows that a version, or the one before it, has waited."""
+    for version in _with_previous(holdings, made):
+        for record in only(Observation, holdings.about(version.id)):
+            if (record.member, record.body.claim) == (version.member, COPY_WAITS):
+                yield from (version, record)
 
 
 def recipients_waited_for(holdings: Holdings, made: AnyRecord) -> list[str]:
@@ -190,7 +219,10 @@ def lacking(
     state = made.header.governance
     if state is None or not any(policy.releases for policy in policies):
         return Lacking()
-    found = releasable(policies, state, member)
+    # A version is also released as what its asset is today.
+    today = (rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(made.body.asset)))
+    classes = tuple(sorted({*state.data_classes, *today}))
+    found = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
     heard = [
         each
         for each in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
@@ -199,8 +231,8 @@ def lacking(
     people = (each.authority for each in heard if each.role == "subject")
     approved = {name for each in people for name in _classes(holdings, governance, each, made, t)}
     approved -= set(found.each_version)
-    for each, classes in answers(holdings, governance, made, member, t) if found.each_version else ():
-        approved.update(classes if each.body.claim == RELEASED_TO else ())
+    for each, given in answers(holdings, governance, made, member, t) if found.each_version else ():
+        approved.update(given if each.body.claim == RELEASED_TO else ())
     agreed = {each.member for each in heard if _is_of_organization(governance, each)}
     transitions = _transitions(holdings, made.body.asset, state.purpose, t)
     agreed |= {each.member for each in transitions if each.body.type == "release"} | {made.member, member}

@@ -546,7 +546,8 @@ class Requester:
         pursuit = self.pursuit(intent)
         if pursuit is None or pursuit.standing in ("asking", *ENDED):
             return ()
-        return self._soon(now, pursuit)
+        # A permit that has lapsed must not be the answer meanwhile.
+        return self._ask(now, pursuit) if pursuit.standing == "permitted" else self._soon(now, pursuit)
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
         """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""

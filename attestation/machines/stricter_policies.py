@@ -1,4 +1,4 @@
-"""The columns of versions that policies have come to withhold since the versions were made.
+"""The parts of versions that rules have come to withhold since the versions were made.
 
 A version stays as it was made when the policies of its coalition become stricter. Its writer makes it again, and nobody
 reads such a column in the meantime. Everybody who holds the lineage of a version finds the same columns.
@@ -8,10 +8,15 @@ Spec: docs/spec/policy.md section 8.1.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
 from comity.attestation.authority.credentials import Chain
-from comity.attestation.judgement.case import Governance, Grants
+from comity.attestation.judgement.case import CompiledPolicy, Governance, Grants
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.following import labels_of
+from comity.attestation.judgement.lineage import owner_policies
+from comity.attestation.machines.aftermath import is_as_strict
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.engine import (
@@ -22,9 +27,15 @@ from comity.attestation.policy.engine import (
     PolicyRequest,
     evaluate,
 )
+from comity.attestation.policy.rules import compile_rules
+from comity.protocol.column_classes import column_key
 from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Intent, Permit
+from comity.protocol.execution import Actuation, Ask, Intent, Permit
+from comity.protocol.governance import OwnerPolicy
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.outcome import Mode, Obligation, Outcome, union
+from comity.protocol.spelling import column_as_written
+from comity.protocol.value_obligations import FIXED, PERIOD, REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
 
 
@@ -44,18 +55,17 @@ def columns_withheld(
     """
     permit = holdings.get(made.body.permit, Permit)
     intent = holdings.get(made.body.intent, Intent)
-    state = made.header.governance
-    if not made.body.content.columns or state is None or intent is None:
+    if not made.body.content.columns or intent is None:
         return ()
     epoch = holdings.epochs.get(permit.body.epoch) if permit is not None else None
     if epoch is not None and set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}:
         return ()
-    found = _withheld(holdings, governance, made, intent, state)
+    found = _withheld(holdings, governance, made, intent)
     before = holdings.governance_at(epoch) if found and epoch is not None else None
     if before is not None:
         # The rules may read facts that are not known here. Then both policies withhold the column, and the same step
         # would get it again.
-        found -= _withheld(holdings, before, made, intent, state)
+        found -= _withheld(holdings, before, made, intent)
     return tuple(name for name in made.body.content.columns if name in found)
 
 
@@ -64,55 +74,197 @@ def _withheld(
     governance: Governance,
     made: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
-    state: GovernanceState,
 ) -> set[str]:
     """The columns of a version that any policy of a governance withholds."""
+    outcomes = (
+        _outcomes(holdings, governance, made, intent, ()) if governance.governs(made.body.asset) else ()
+    )
+    return _columns_outside(outcomes, made)
+
+
+def _columns_outside(outcomes: Iterable[Outcome], made: VerifiedRecord[Actuation]) -> set[str]:
+    return {
+        name for outcome in outcomes for name in columns_outside(outcome.extent, made.body.content.columns)
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class Stricter:
+    """The ways in which today's rules are stricter with a version than the rules of its permit."""
+
+    refuses: bool = False
+    columns: tuple[str, ...] = ()
+    obligations: tuple[Obligation, ...] = ()
+
+
+def stricter_since(
+    holdings: Holdings,
+    governance: Governance,
+    made: VerifiedRecord[Actuation],
+    intent: VerifiedRecord[Intent],
+    permit: VerifiedRecord[Permit],
+) -> Stricter:
+    """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`."""
+    epoch = holdings.epochs[permit.body.epoch]
+    is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}
+    if is_same and not owners_with_new_rules(holdings, intent, permit):
+        return Stricter()
+    earlier = governance if is_same else holdings.governance_at(epoch)
+    now = _outcomes(holdings, governance, made, intent, _owners_rules(holdings, intent))
+    then = _outcomes(holdings, earlier, made, intent, _rules_relied_on(holdings, permit)) if earlier else []
+    columns = _columns_outside(now, made) - _columns_outside(then, made)
+    columns |= _no_longer_listed(governance, earlier, made, intent)
+    met = [obligation for outcome in then for obligation in _by_column(outcome, made)]
+    wanted = (obligation for outcome in now for obligation in _by_column(outcome, made))
+    return Stricter(
+        _refuses(now) and not _refuses(then),
+        tuple(name for name in made.body.content.columns if name in columns),
+        union(tuple(one for one in wanted if not any(_meets(other, one) for other in met))),
+    )
+
+
+def _no_longer_listed(
+    governance: Governance,
+    earlier: Governance | None,
+    made: VerifiedRecord[Actuation],
+    intent: VerifiedRecord[Intent],
+) -> set[str]:
+    """The columns that a policy's list of columns leaves out today. It stands in for those that no step declares."""
+
+    def listed(by: Governance) -> set[bytes]:
+        return set(map(column_key, columns_listed(by, made.body.asset)))
+
+    now, then = listed(governance), listed(earlier) if earlier is not None else set[bytes]()
+    is_declared = any(group.columns for group in intent.body.classes if group.asset == made.body.asset)
+    unlisted = {name for name in made.body.content.columns if now and column_key(name) not in now}
+    return {name for name in unlisted if not is_declared or column_key(name) in then}
+
+
+def columns_listed(governance: Governance, asset: str) -> tuple[str, ...]:
+    """The columns that signed policy lists for an asset. An output has them if its definition declares none."""
+    for bundle in governance.bundles:
+        rule = bundle.rule_for(asset)
+        if rule is not None and rule.columns:
+            return tuple(column.name for column in rule.columns)
+    return ()
+
+
+def _refuses(outcomes: Iterable[Outcome]) -> bool:
+    return any(outcome.mode is Mode.REFUSE for outcome in outcomes)
+
+
+def _by_column(outcome: Outcome, made: VerifiedRecord[Actuation]) -> Iterator[Obligation]:
+    """The obligations without their periods, and a replacement once for each column that the version has."""
+    present = {column_as_written(name).casefold() for name in made.body.content.columns}
+    for obligation in outcome.obligations:
+        parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
+        if obligation.code not in REPLACEMENTS or not present:
+            yield Obligation(obligation.code, parameters)
+            continue
+        manner = {name: value for name, value in parameters.items() if name not in ("column", "columns")}
+        for column in present.intersection(map(str.casefold, columns_of(parameters))):
+            yield Obligation(obligation.code, {**manner, "column": column})
+
+
+def _meets(applied: Obligation, wanted: Obligation) -> bool:
+    """Whether an obligation has withheld all that another one would. A larger threshold withholds more."""
+    if applied.code == FIXED and wanted.code in REPLACEMENTS:
+        return applied.parameters.get("column") == wanted.parameters.get("column")
+    return applied == wanted or is_as_strict(applied, wanted)
+
+
+def _owners_rules(holdings: Holdings, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[OwnerPolicy]]:
+    """The rules in force of the owners of an intent's inputs."""
+    in_force = {
+        rules.id: rules for rules in holdings.every(OwnerPolicy) if not holdings.state.successors(rules)
+    }
+    inputs = holdings.get_all(intent.body.inputs() if in_force else (), Actuation)
+    owners = {owner for read in inputs if read.header.governance for owner in read.header.governance.owners}
+    return [rules for owner, rules in owner_policies(in_force, holdings.epoch).items() if owner in owners]
+
+
+def _rules_relied_on(holdings: Holdings, permit: VerifiedRecord[Permit]) -> list[VerifiedRecord[OwnerPolicy]]:
+    relied = {record for ask in holdings.get_all([permit.body.ask], Ask) for record in ask.body.relied}
+    return [rules for rules in holdings.every(OwnerPolicy) if rules.id in relied]
+
+
+def owners_with_new_rules(
+    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+) -> list[str]:
+    """The owners of an intent's inputs whose rules in force were not before the voters of a permit."""
+    in_force = _owners_rules(holdings, intent)
+    relied = {rules.id for rules in _rules_relied_on(holdings, permit)} if in_force else set[bytes]()
+    return sorted(rules.member for rules in in_force if rules.id not in relied)
+
+
+def _outcomes(
+    holdings: Holdings,
+    governance: Governance,
+    made: VerifiedRecord[Actuation],
+    intent: VerifiedRecord[Intent],
+    owners: Iterable[VerifiedRecord[OwnerPolicy]],
+) -> list[Outcome]:
+    """The outcomes for a version of all policies of a governance, and of some owners' rules."""
+    bundles, state = governance.bundles, made.header.governance
+    if state is None:
+        return []
+    classing = next(
+        (bundle for bundle in bundles if bundle.rule_for(made.body.asset) is not None), bundles[0]
+    )
+    to_evaluate = [(bundle.rules, bundle) for bundle in bundles]
+    to_evaluate += [(compile_rules(rules.body.rules), classing) for rules in owners if rules.body.rules]
+    outcomes = (
+        evaluate(rules, _request(holdings, governance, bundle, made, intent, state))
+        for rules, bundle in to_evaluate
+    )
+    return [outcome for outcome in outcomes if not isinstance(outcome, PolicyFault)]
+
+
+def _request(
+    holdings: Holdings,
+    governance: Governance,
+    bundle: CompiledPolicy,
+    made: VerifiedRecord[Actuation],
+    intent: VerifiedRecord[Intent],
+    state: GovernanceState,
+) -> PolicyRequest:
+    """The facts of a version, as one policy classes them."""
     asset, columns, purpose = made.body.asset, made.body.content.columns, state.purpose
     links = tuple(chain_of(intent.body.credential, holdings))
-    chain = Chain(links) if links else None
     labels = labels_of(governance, state.column_classes, columns, asset)
-    classes = tuple(sorted(each.name for each in governance.taxonomy.classes))
+    classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
     code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
     if governance.edition >= Edition.FOURTH:
         code = Grants(reviews=frozenset((name, "") for name in classes)).reviewed(made.member, state.owners)
-    found: set[str] = set()
-    for bundle in governance.bundles if governance.governs(asset) else ():
-        rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
-        classed = {each.name: each.column_class for each in rule.columns} if rule is not None else {}
-        outcome = evaluate(
-            bundle.rules,
-            PolicyRequest(
-                subject=intent.body.requester,
-                member=made.member,
-                kind=chain.own.subject_kind if chain is not None else "automation",
-                classes=state.authority_classes,
-                class_parents={c.name: c.within for c in governance.taxonomy.classes if c.within is not None},
-                asset=asset,
-                writer=made.member,
-                realm=state.realm,
-                data_classes=(rule.data_class,) if rule is not None else state.data_classes,
-                rows_by=rule.rows_by if rule is not None else "",
-                columns=tuple(
-                    ColumnFacts(
-                        each, classed.get(each, ""), each in needed, () if each in classed else labels[each]
-                    )
-                    for each in columns
-                ),
-                delegators=tuple(link.body.subject for link in links[1:]),
-                context=ContextFacts(
-                    purpose=purpose,
-                    tier=state.tier,
-                    fresh=True,
-                    weight=state.weight,
-                    ticket=True,
-                    approvals=classes,
-                    input_classes=state.data_classes,
-                    input_owners=state.owners,
-                    solo=governance.epoch.is_solo,
-                    code=code,
-                ),
-            ),
-        )
-        if not isinstance(outcome, PolicyFault):
-            found.update(columns_outside(outcome.extent, columns))
-    return found
+    rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
+    classed = {column.name: column.column_class for column in rule.columns} if rule is not None else {}
+    return PolicyRequest(
+        subject=intent.body.requester,
+        member=made.member,
+        kind=Chain(links).own.subject_kind if links else "automation",
+        classes=state.authority_classes,
+        class_parents={c.name: c.within for c in governance.taxonomy.classes if c.within is not None},
+        asset=asset,
+        writer=made.member,
+        realm=state.realm,
+        data_classes=(rule.data_class,) if rule is not None else state.data_classes,
+        rows_by=rule.rows_by if rule is not None else "",
+        columns=tuple(
+            ColumnFacts(name, classed.get(name, ""), name in needed, () if name in classed else labels[name])
+            for name in columns
+        ),
+        names_columns=bundle.edition >= Edition.THIRD,
+        delegators=tuple(link.body.subject for link in links[1:]),
+        context=ContextFacts(
+            purpose=purpose,
+            tier=state.tier,
+            fresh=True,
+            weight=state.weight,
+            ticket=True,
+            approvals=classes,
+            input_classes=state.data_classes,
+            input_owners=state.owners,
+            solo=governance.epoch.is_solo,
+            code=code,
+        ),
+    )

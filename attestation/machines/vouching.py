@@ -173,10 +173,10 @@ def _allows(voucher: Accepted, wanted: Destination) -> bool:
     )
 
 
-def word_on(
-    holdings: Holdings, author: Author, statement: VoucherStatement, crossings: Sequence[ToVouch], now: int
-) -> SignedRecord | DeclineFrame:
-    """Sign a statement, or say why not. The caller stores the observation before it answers."""
+def decline_of(
+    holdings: Holdings, statement: VoucherStatement, crossings: Sequence[ToVouch], now: int
+) -> DeclineFrame | None:
+    """Why a member does not sign a statement; None if its records speak for it."""
     governance, epoch = holdings.governance(), holdings.epoch
     if governance is None:
         return DeclineFrame("governance_missing")
@@ -202,8 +202,11 @@ def word_on(
     )
     if objections and examiner.missing:
         return DeclineFrame("records_missing", missing=tuple(sorted(examiner.missing))[:LACKED_IDS_MAX])
-    if objections:
-        return DeclineFrame("not_vouched", objections[0])
+    return DeclineFrame("not_vouched", objections[0]) if objections else None
+
+
+def word_on(author: Author, statement: VoucherStatement, count: int, now: int) -> SignedRecord:
+    """Sign a statement about a number of versions. The caller stores the observation before it answers."""
     about: dict[str, Parameter] = {"carrier": statement.carrier, "to": statement.to.hex(), "versions": count}
     body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=about)
     return author.write("observation", body, now, subject=(statement.digest(),), outcome="observed")

@@ -6,20 +6,24 @@ The rows only pass through the node's memory. Spec: docs/spec/policy.md section 
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 from itertools import chain
-from typing import Final
+from typing import Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.aftermath import versions_before
 from comity.attestation.machines.releasing import released
 from comity.node.agents.runners import Runners
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
+from comity.node.clearance.copies import look_request, reason_of, results_of
+from comity.node.clearance.request import Request
 from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
-from comity.node.facts.looks import classes_to_look, results_of, why_ended
+from comity.node.facts.looks import classes_to_look
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version
@@ -54,10 +58,12 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
-    made = await service.call(_admitted, core, record, now)
+    await service.call(_admitted, core, record, now)
     if not runners.has_data:
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
-    job = await service.call(_job, core, runners.home, made, record.header.authority)
+    job = await service.call(
+        lambda: _job(_admitted(core, record, now), runners.home, record.header.authority)
+    )
     done = await runners.do(LOOKED, job)
     if done.code:
         hint = "`data` under [agents] in node.toml has to name the store's folder, which the node may read"
@@ -73,8 +79,8 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     return done.parts
 
 
-def _admitted(core: Core, record: SignedRecord, now: int) -> Made:
-    """The version whose rows a request may have."""
+def _admitted(core: Core, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
+    """The clearance of the version whose rows a request may have."""
     header = record.header
     try:
         said = verify(record, core.holdings.directory)
@@ -89,22 +95,27 @@ def _admitted(core: Core, record: SignedRecord, now: int) -> Made:
         raise Refused("look_refused", "the record is not a request to look at one version", 409)
     made = held_version(core, header.subject[0])
     may = credential is not None and classes_to_look(core, made, credential)
-    ended, is_fresh = why_ended(core, made), abs(now - header.at) <= FRESH_S
+    request, is_fresh = look_request(core, made), abs(now - header.at) <= FRESH_S
     count = len(core.store.about(made.id, "observation", member=made.member, limit=STATEMENTS_MAX))
     problems = {
         f"the rows are only shown to a person of {made.member} who may approve this result": not may,
         "the request names other content than the version has": said.body.shown != made.body.content.digest,
         f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
         "the request was used already: sign a new one": bool(core.store.holds([record.id])),
-        f"the rows are not shown any more: {ended}": bool(ended),
         f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
     }
     for problem in (words for words, holds in problems.items() if holds):
         raise Refused("look_refused", problem, 409)
-    return made
+    try:
+        return clear(request)
+    except NotCleared as refusal:
+        raise Refused(
+            "look_refused", f"the rows are not shown any more: {reason_of(refusal.unmet[0])}", 409
+        ) from None
 
 
-def _job(core: Core, home: Home, made: Made, credential: bytes | None) -> Look:
+def _job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
+    ((core, made),) = cleared.request.versions
     governance, body, state = governance_in(core), made.body, made.header.governance
     results, version = results_of(core, made), _stored(made)
     earlier = chain(
@@ -132,11 +143,17 @@ def _job(core: Core, home: Home, made: Made, credential: bytes | None) -> Look:
     grouped_by = grouped_by or [
         name for name in version.columns if "quasi_identifier" in classes.get(name, ())
     ]
-    sealed = [each for each in (made, before) if each is not None and is_sealed(core, each)]
     (person,) = core.holdings.get_all([credential], Credential)
     giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
-    keys = give(core, home, sealed, giving, same_bytes=True) if sealed else {}
+    keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, made) else {}
     old, names = _stored(before) if before is not None else None, next(iter(persons), "")
+    if before is not None:
+        try:
+            compared = clear(Request("check", core, [(core, before)]))
+            keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
+        except NotCleared:
+            # Only its record is compared, and not its rows.
+            old = replace(_stored(before), media_type="")
     return Look(body.asset, body.partition, version, old, classes, grouped_by, names, list(keys.items()))
 
 

@@ -8,17 +8,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import trio
 
 from comity.attestation.judgement.case import Fault
+from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pursuit import Pursuit, decisive
 from comity.node.agents import tables as catalogue
 from comity.node.agents.delegations import Agent
 from comity.node.agents.runners import Calls
 from comity.node.agents.tables import Table
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
+from comity.node.clearance.request import Remedy, Request, permits_of
 from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Permitted
@@ -28,6 +31,7 @@ from comity.node.core.service import Service
 from comity.node.facts.agents import requests_of
 from comity.node.facts.answers import PERMITTED, UNSETTLED
 from comity.node.facts.assets import asset_id
+from comity.node.facts.sealing import inputs_permitted
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.drafting import shares
 from comity.node.intents.drafting.authorities import Defaults
@@ -211,7 +215,6 @@ def _standing(core: Core, intent: bytes) -> StepAnswer:
         if (
             pursuit is None
             or pursuit.permit is None
-            or pursuit.permit.body.epoch != each.holdings.epoch.id
             or filing.wants_asking(each, own)
             or _is_judged_otherwise(each, pursuit)
         ):
@@ -228,6 +231,29 @@ def _is_judged_otherwise(core: Core, pursuit: Pursuit) -> bool:
     offered = tuple(each.record for each in pursuit.offered)
     judgement = judge(case_of(core, Draft(pursuit.intent.record, offered, b"", b"")))
     return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
+
+
+def clear_extract(core: Core, extract: StepAnswer) -> Cleared[Literal["extract"]]:
+    """Clear the rows of an extract for its agent.
+
+    Raises:
+        OutdatedError: the members have to decide again.
+        NotCleared: they need not, and a condition is not met.
+    """
+    permits = permits_of(core, bytes.fromhex(extract.intent)) if extract.intent else []
+    if extract.intent and not permits:
+        raise OutdatedError
+    versions = [
+        version
+        for holder, intent, permit in permits
+        for version in inputs_permitted(holder, intent, permitted_classes(intent.body, permit.body.claims))
+    ]
+    try:
+        return clear(Request("extract", core, versions, permits))
+    except NotCleared as refusal:
+        if any(unmet.remedy is Remedy.NEW_DECISION for unmet in refusal.unmet):
+            raise OutdatedError from refusal
+        raise
 
 
 class OutdatedError(ComityError):

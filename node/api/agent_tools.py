@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 import trio
@@ -14,10 +14,11 @@ import trio
 from comity.node.agents import tables as catalogue
 from comity.node.agents import telling
 from comity.node.agents.delegations import agent_of, agent_under
-from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall
+from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall, clear_extract
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, brought
+from comity.node.clearance.clearing import Cleared
 from comity.node.client import agent_forms as forms
 from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
 from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
@@ -402,6 +403,7 @@ class _Call(PermittedCall):
             # An error of the database may quote data.
             if exc.done.detail:
                 await require_standing(extract, may_have_waited=False)
+                await self._in_core(clear_extract, self.at.core, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise OutdatedError from exc
             if len(opened) > len(tables) and exc.code not in OF_STATEMENT:
@@ -411,7 +413,9 @@ class _Call(PermittedCall):
             raise
         if isinstance(wanted, forms.Query):
             await require_standing(extract, may_have_waited=False)
-            return await self._in_core(self._answered, done, tables, "", extract.answer)
+            return await self._in_core(
+                lambda: self._rows(clear_extract(self.at.core, extract.answer), done, tables, extract.answer)
+            )
         step = catalogue.result_step(catalogue.step_of(request, tables, parsed.context), asset, done.notes)
         said = await self._submitted(step, ends)
         if said.outcome not in PERMITTED:
@@ -423,6 +427,12 @@ class _Call(PermittedCall):
             causes, outputs = [*extract.answer.causes, *said.causes], [*extract.answer.outputs, *said.outputs]
             said = replace(said, outcome="restrict", causes=causes, outputs=outputs)
         return await self._in_core(self._answered, done, tables, asset, said)
+
+    def _rows(
+        self, cleared: Cleared[Literal["extract"]], done: Done, tables: list[Table], extract: StepAnswer
+    ) -> ToolAnswer:
+        del cleared
+        return self._answered(done, tables, "", extract)
 
     def _answered(self, done: Done, tables: list[Table], asset: str, said: StepAnswer) -> ToolAnswer:
         return self._decided(telling.result_of(self.agent, done, tables, asset), said)

@@ -51,7 +51,7 @@ def require_none_out(core: Core, asked: object) -> None:
             made = core.coalitions.holder(version, core).holdings.get(version)
             if made is None:
                 raise core.coalitions.out[0].refusal()
-            if isinstance(made.body, Actuation):
+            if isinstance(made.body, Actuation) and not isinstance(asked, ReleaseForm):
                 core.coalitions.require_open([made.body.asset])
         case _:
             pass

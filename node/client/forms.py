@@ -338,7 +338,14 @@ class StepAnswer:
 
 
 _VOUCHER_LACKS = frozenset(
-    {"input_not_vouched", "voucher_missing", "voucher_votes_missing", "owner_not_agreed", "version_unsound"}
+    {
+        "input_not_vouched",
+        "voucher_missing",
+        "voucher_held",
+        "voucher_votes_missing",
+        "owner_not_agreed",
+        "version_unsound",
+    }
 )
 
 

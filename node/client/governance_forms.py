@@ -6,6 +6,7 @@ and propose the next epoch. `governance_answers` has the answers for people who 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
@@ -43,6 +44,12 @@ class ReleaseForm:
     """The copy is made if it is allowed. The node then records the release first."""
     sealed: bool = False
     """The file that would be copied is sealed. Otherwise a version that policy seals is not copied."""
+
+
+def copy_codes(causes: Iterable[TermForm]) -> list[str]:
+    """The codes of a refused copy. One of them begins with `copy_`, which tells it from a refused step."""
+    codes = {cause.code for cause in causes}
+    return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})
 
 
 @dataclass(frozen=True, slots=True)

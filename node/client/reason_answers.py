@@ -144,6 +144,8 @@ class Reasons(TypedDict):
     """Why the version that was written last is invalidated or tainted; null if it is not."""
     marks: list[AuthorityMark]
     """Problems with the newest version that came to light later."""
+    barred: list[Term]
+    """Why no step may read the newest version now, in any of its coalitions."""
     unvouched: list[Term]
     """Why the newest version has no voucher in force. Only its carrier knows that."""
     governed: bool | None

@@ -5,7 +5,7 @@ The node's other coalitions are told, too. Spec: docs/spec/crossing.md section 5
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -39,7 +39,9 @@ ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 """The only reason that one coalition is told for what was found in another."""
 
 
-def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
+def aftermath_to_publish(
+    core: BaseCore, may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool]
+) -> list[SignedRecord]:
     """Write the records that take back or mark the next few unsettled versions, and log them.
 
     Nothing is written until the taxonomy and the policies of the epoch have arrived, because adverse records cannot be
@@ -54,7 +56,7 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
     for version in wrong:
         heads = standing_heads(core, version.body.asset, version.body.partition, version.header.realm)
         is_newest = any(head.actuation == version.id for head in heads)
-        answer = take_back(holdings, author, version, now, is_newest=is_newest)
+        answer = take_back(holdings, author, version, now, is_newest=is_newest, is_cleared=may_roll_back_to)
         if answer is not None:
             log.warning(
                 "version_taken_back",

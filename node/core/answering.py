@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.machines.gathering import certificate_records, has_approval_set_aside
-from comity.attestation.machines.releasing import back_to_copy, has_results, released
+from comity.attestation.machines.releasing import back_to_copy, has_results, released, words_on_waiting
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
@@ -19,7 +19,7 @@ from comity.node.core.core import Core
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
-from comity.node.core.vouching import give_word, offer_vouchers_lacking
+from comity.node.core.vouching import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
@@ -145,7 +145,7 @@ def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer
 
 def _word(core: Core, request: AskVoucherFrame) -> Answer:
     """A node that has not caught up may lack the record that speaks against a version."""
-    return give_word(core, request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
+    return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
 
 
 def _rests_on_approval_set_aside(core: Core, ask: SignedRecord, attached: Iterable[SignedRecord]) -> bool:
@@ -228,7 +228,9 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
         stands = standing(core.holdings, head)
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
     found = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
-    for made in core.holdings.get_all(wanted if has_results(core.holdings) else (), Actuation):
+    has_waiting = any(has_results(holder.holdings) for holder in core.coalitions)
+    for made in core.holdings.get_all(wanted if has_waiting else (), Actuation):
+        found |= {record.id: record.record for record in words_on_waiting(core.holdings, made)}
         for member in core.holdings.epoch.members:
             versions = back_to_copy(core.holdings, made, member)
             if versions and (copy := core.holdings.get(released(core.holdings, versions[-1], member))):

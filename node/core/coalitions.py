@@ -160,6 +160,8 @@ class Coalitions(Generic[C]):
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
         """By coalition and member: the addresses that the node knows."""
         self.agent_requests: AgentRequests | None = None
+        self.held_back: dict[tuple[str, str], set[str]] = {}
+        """By asset and partition: the recipients that were refused a copy or a key since the node started."""
 
     def add(self, core: C) -> None:
         core.coalitions = self

@@ -72,10 +72,12 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Actuation, Ask, Intent
 from comity.protocol.frames import (
     AskKeysFrame,
+    AskVoucherFrame,
     DeclineFrame,
     KeysFrame,
     PageFrame,
     ProblemFrame,
+    RecordsFrame,
     VoteFrame,
     decode_answer,
 )
@@ -83,7 +85,7 @@ from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import RELIED_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord, is_a
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 log = structlog.get_logger("comity.node")
 
@@ -135,6 +137,12 @@ class Core(BaseCore):
             "no_answer"
         )
         """Answers a peer that asks for keys. Their secrets are in the node's home."""
+        self.give_word: Callable[[AskVoucherFrame], RecordsFrame | DeclineFrame] = lambda _: DeclineFrame(
+            "starting"
+        )
+        """Answers a carrier that asks for a voucher."""
+        self.may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool] = lambda _: False
+        """Whether an earlier version is cleared for a rollback. Clearance lies above the core."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
         self.node_versions: dict[str, str] = {}
@@ -227,7 +235,7 @@ class Core(BaseCore):
         said = (
             *_proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(self),
+            *aftermath_to_publish(self, self.may_roll_back_to),
         )
         if said:
             self.publish(said)

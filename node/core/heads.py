@@ -17,8 +17,8 @@ from dataclasses import replace
 
 from comity.attestation.machines.aftermath import standing_version
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.releasing import back_to_copy, has_results
-from comity.node.core.coalitions import BaseCore
+from comity.attestation.machines.releasing import back_to_copy
+from comity.node.core.coalitions import BaseCore, C
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
 from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
@@ -75,10 +75,17 @@ def standing_heads(
     return [at_hand(core, newest[key]) or newest[key] for key in sorted(newest)]
 
 
+def newest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> dict[C, bytes]:
+    """The ids of the version of a slot with the highest generation. Generations count across all coalitions."""
+    heads = {core: head for core in cores for head in standing_heads(core, asset, partition, realm)}
+    highest = max((head.generation for head in heads.values()), default=0)
+    return {core: head.actuation for core, head in heads.items() if head.generation == highest}
+
+
 def at_hand(core: BaseCore, head: Head) -> Head | None:
     """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
     holdings, member = core.holdings, core.identity.member
-    is_copy = holdings.epoch.writer_of(head.asset) != member and has_results(holdings)
+    is_copy = holdings.epoch.writer_of(head.asset) != member
     made = holdings.get(head.actuation, Actuation) if is_copy else None
     if made is None:
         return head

@@ -1,4 +1,4 @@
-"""Vouchers in the core: a member's answer to a carrier, and the crossings that this node carries itself.
+"""Vouchers in the core: the crossings that this node carries, and the vouchers that it offers.
 
 `comity.node.carrying` collects the vouchers. Spec: docs/spec/recognition.md.
 """
@@ -12,12 +12,10 @@ from typing import Final
 from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.releasing import lets_cross, released
-from comity.attestation.machines.vouching import word_on
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossed import crossed_by
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, ItemClass
-from comity.protocol.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
 from comity.protocol.governance import Recognition
 from comity.protocol.limits import VOUCHER_S
 from comity.protocol.outcome import Cause, union
@@ -173,16 +171,3 @@ def offer_vouchers_lacking(core: BaseCore, vote: SignedRecord, attached: Iterabl
         offer_vouchers(
             core, (each.member for each in core.holdings.get_all(vote.header.subject, Intent)), attached
         )
-
-
-def give_word(core: BaseCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
-    """Answer a carrier. The observation is stored, so the log shows what this organization has vouched for."""
-    if core.is_set_back:
-        return DeclineFrame("store_set_back")
-    author = core.identity.author
-    said = word_on(core.holdings, author, request.statement, request.crossings, core.clock.now())
-    certificate = core.holdings.get(author.authority)
-    if isinstance(said, DeclineFrame) or certificate is None:
-        return said if isinstance(said, DeclineFrame) else DeclineFrame("starting")
-    core.publish([said], ())
-    return RecordsFrame((said.encoded(), certificate.record.encoded()))

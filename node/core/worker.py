@@ -45,6 +45,14 @@ class _Call:
     result: outcome.Outcome[Any] | None = None
 
 
+_RUNNING: Final = ContextVar[object]("running", default=None)
+
+
+def running_call() -> object:
+    """Stands for the call that this thread runs; None outside of a worker."""
+    return _RUNNING.get()
+
+
 def _untimed(seconds: float) -> None:
     del seconds
 
@@ -142,6 +150,7 @@ class Worker:
         adopt_deep_stack()
         for call in self._calls():
             began = time.perf_counter()
+            _RUNNING.set(object())
             result = outcome.capture(call.function)
             self._timed(time.perf_counter() - began)
             try:

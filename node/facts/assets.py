@@ -37,15 +37,6 @@ def governance_in(core: Core) -> Governance:
     return governance
 
 
-def columns_listed(governance: Governance, asset: str) -> tuple[str, ...]:
-    """The columns that signed policy lists for an asset. An output has them if its definition declares none."""
-    for bundle in governance.bundles:
-        rule = bundle.rule_for(asset)
-        if rule is not None and rule.columns:
-            return tuple(column.name for column in rule.columns)
-    return ()
-
-
 def governs(core: Core, name: str) -> bool:
     """Whether a policy of a coalition covers an asset."""
     return governance_in(core).governs(asset_id(core, name))

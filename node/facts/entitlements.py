@@ -17,11 +17,11 @@ from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.pursuit import ENDED
 from comity.attestation.policy.engine import classes_above
-from comity.node.client.problems import id_in_form
+from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.pending_approvals import of_last_week
 from comity.node.facts.fair_shares import newest_of_each
-from comity.node.facts.permit_use import is_stopped
+from comity.node.facts.permit_use import is_spoken_against, unused_permit
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.facts.standings import standing_of
 from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
@@ -188,9 +188,18 @@ def _judged(
 def _why_closed(core: Core, intent: VerifiedRecord[Intent]) -> str:
     """The reason why nobody's approval would change anything; empty if an approval may help."""
     # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
-    if standing_of(core, intent) in (*ENDED, "permitted") and not is_stopped(core, intent):
+    if standing_of(core, intent) in (*ENDED, "permitted") and not _is_spoken_against(core, intent):
         return "over"
     return "closed" if core.clock.now() >= intent.body.expires else ""
+
+
+def _is_spoken_against(core: Core, intent: VerifiedRecord[Intent]) -> bool:
+    """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
+    permit = unused_permit(core, intent)
+    try:
+        return permit is not None and is_spoken_against(core.holdings, intent, permit)
+    except Refused:
+        return False
 
 
 def _why_not(

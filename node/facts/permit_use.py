@@ -1,4 +1,4 @@
-"""Checks whether a permit can still be used after later records, and whether its slots are free.
+"""Whether later records speak against a permit, whether a version is within it, and whether its slots are free.
 
 Spec: docs/spec/decision.md section 7.
 """
@@ -13,7 +13,6 @@ from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.claims import PermittedItem
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import lacks_signature
-from comity.attestation.judgement.tally import doubtful_voters
 from comity.attestation.machines.gathering import has_approval_set_aside
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import build_case
@@ -35,16 +34,6 @@ from comity.protocol.execution import (
 )
 from comity.protocol.relied import relied_on
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
-
-
-def doubtful(holdings: Holdings, permit: VerifiedRecord[Permit]) -> tuple[str, ...]:
-    """Members that are shown to have voted twice, if the permit has no quorum without them; otherwise empty.
-
-    Nothing is started under such a permit.
-    """
-    epoch = holdings.epochs.get(permit.body.epoch)
-    votes = holdings.get_all(permit.body.votes, Vote)
-    return doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
 
 
 def is_spoken_against(
@@ -85,33 +74,13 @@ def is_spoken_against(
     return any(_permitted(before.classes[i]) != _permitted(now.classes[i]) for i in permitted)
 
 
-def require_nothing_adverse(
-    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
-) -> None:
-    """Refuse to go on under a permit if a record that came after the decision speaks against it.
-
-    A node that holds a revocation refuses an unstarted permit at once (docs/spec/decision.md section 7).
-    """
-    if is_spoken_against(holdings, intent, permit):
-        raise Refused("adverse_held", "a record that came after the decision speaks against it")
-
-
-def is_stopped(core: Core, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether an intent is permitted but can no longer begin, for example because an approval was taken back.
-
-    False if work has begun under the permit, if the permit has expired, or if records that it rests on are missing
-    here.
-    """
+def unused_permit(core: Core, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
+    """The permit of an intent, unless work has begun under it or it has expired."""
     permit = newest_decision(core, intent)
     if not is_a(permit, Permit) or core.clock.now() >= permit.body.expires:
-        return False
+        return None
     about = core.holdings.about(permit.id)
-    if any(isinstance(each.body, Start) and each.member == permit.member for each in about):
-        return False
-    try:
-        return is_spoken_against(core.holdings, intent, permit)
-    except Refused:
-        return False
+    return None if any(isinstance(r.body, Start) and r.member == permit.member for r in about) else permit
 
 
 def require_within(made: Actuation, permitted: PermittedItem) -> None:

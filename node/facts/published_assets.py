@@ -6,12 +6,11 @@ from dataclasses import replace
 from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
-from comity.attestation.machines.aftermath import out_of_date
 from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import Core
 from comity.node.core.heads import at_hand, standing
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import lineage_problem
+from comity.node.facts.versions import certificate_problems, findings_against
 from comity.node.messages.terms import governance_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
@@ -43,9 +42,9 @@ def partner_assets(core: Core) -> list[PartnerAsset]:
         made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
         if made is None or made.header.governance is None:
             continue
-        if lineage_problem(core, made, frozenset({OUT_OF_DATE})) is None:
-            is_old = out_of_date(core.holdings, made.id, core.clock.now())
-            rows.append(replace(_partner_asset(made, made.header.governance), out_of_date=is_old))
+        codes = {finding.cause.code for finding in findings_against(core, made)}
+        if codes <= {OUT_OF_DATE} and not any(certificate_problems([(core, made)])):
+            rows.append(replace(_partner_asset(made, made.header.governance), out_of_date=bool(codes)))
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 

@@ -1,6 +1,6 @@
-"""Results: own versions whose copies need the approval of each version, and what has become of each copy.
+"""Results: own versions whose copies need the approval of each version, their copies, and what has changed since.
 
-The records say all of it, so the state of a result is the same after a restart. Functions of the core.
+`comity.node.clearance.copies` has their states. Functions of the core.
 
 Spec: docs/spec/policy.md section 8.2.
 """
@@ -8,15 +8,16 @@ Spec: docs/spec/policy.md section 8.2.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import astuple, dataclass
+from dataclasses import astuple
 from itertools import chain, islice
-from typing import Final, Literal, TypeAlias
+from typing import Final, TypeAlias
 
-from comity.attestation.machines.aftermath import against, taken_back, versions_before
+from comity.attestation.machines.aftermath import is_wrong, taken_back, versions_before
 from comity.attestation.machines.releasing import (
     COPY_DECLINED,
     Lacking,
     answers,
+    has_results,
     lacking,
     recipients_waited_for,
     released,
@@ -25,10 +26,8 @@ from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
-from comity.node.facts.entitlements import credential_of
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import lineage_problem, was_in_audit_mode
-from comity.node.messages.escaping import named
+from comity.node.facts.versions import was_in_audit_mode, with_twins
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
@@ -41,23 +40,6 @@ WAITING_MAX: Final = 16
 """A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
 
 Made: TypeAlias = VerifiedRecord[Actuation]
-
-
-@dataclass(frozen=True, slots=True)
-class Result:
-    """The copy of one version for one member, or for `EVERYBODY`.
-
-    Attributes:
-        reason: why it is declined or outdated.
-        last_approved: the newest version of the partition that was copied to this recipient.
-    """
-
-    made: Made
-    to: str
-    state: Literal["waiting", "approved", "copied", "declined", "outdated"]
-    lacks: Lacking
-    reason: str = ""
-    last_approved: Made | None = None
 
 
 def own_slots(core: Core) -> Iterator[Head]:
@@ -76,100 +58,91 @@ def own_slots(core: Core) -> Iterator[Head]:
             )
 
 
-def all_results(core: Core) -> Iterator[Result]:
-    """The results of all partitions of own assets."""
-    for head in own_slots(core):
-        yield from results_in(core, head)
+def is_result(core: Core, made: Made, to: str) -> bool:
+    """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
+    for holder, twin in with_twins(core, made):
+        if not has_results(holder.holdings):
+            continue
+        waited = recipients_waited_for(holder.holdings, twin)
+        if any(EVERYBODY in (to, recipient) or recipient == to for recipient in waited):
+            return True
+        lacks = merged(lacking_for(holder, twin, to).values())
+        if lacks.each_version and not lacks.withheld:
+            return True
+    return False
 
 
-def results_in(core: Core, head: Head) -> Iterator[Result]:
-    """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
-    lasts: dict[str, Made | None] = {}
-    for made in islice(_versions(core, head), WAITING_MAX):
-        for to in recipients_waited_for(core.holdings, made):
-            if to not in lasts and (last := lasts.setdefault(to, _last_copied(core, head, to))) is not None:
-                yield Result(last, to, "copied", Lacking(), last_approved=last)
-            if (last := lasts[to]) is None or last.body.generation < made.body.generation:
-                yield _uncopied(core, made, to, last)
-        if lasts and all(last and last.body.generation >= made.body.generation for last in lasts.values()):
-            return
+def sharing(core: Core, made: Made, member: str) -> list[tuple[Core, Made]]:
+    """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
+    records, present = with_twins(core, made), core.coalitions.present()
+    if member != EVERYBODY:
+        shared = ((holder, twin) for holder, twin in records if member in holder.holdings.epoch.members)
+        return [(holder, twin) for holder, twin in shared if holder in present][:1]
+    # The members of a coalition that the organization has left may still read the location.
+    if all(holder.is_alone for holder in core.coalitions):
+        return records[:1]
+    return [(holder, twin) for holder, twin in records if holder in present and not holder.is_alone]
 
 
-def result_of(core: Core, made: Made, to: str, *, again: bool = False) -> Result:
-    """The result of any own version.
-
-    Args:
-        again: whether a copy that was made is judged as if it were to be made now.
-    """
-    body = made.body
-    heads = core.store.heads(
-        filed_as(body.asset, made.header.realm), body.partition, coalition=core.coalition
-    )
-    head = heads[0] if heads else Head(core.coalition, body.asset, body.partition, body.generation, made.id)
-    last, is_copied = _last_copied(core, head, to), _is_copied(core, made, to)
-    if is_copied and not again:
-        return Result(made, to, "copied", Lacking(), last_approved=last)
-    if last is not None and last.body.generation > made.body.generation:
-        return Result(made, to, "outdated", Lacking(), "a newer version was copied", last)
-    if not is_copied and made.id not in (each.id for each in islice(_versions(core, head), WAITING_MAX)):
-        return Result(
-            made, to, "outdated", Lacking(), f"it is not among the {WAITING_MAX} newest versions", last
-        )
-    return _uncopied(core, made, to, last)
-
-
-def _versions(core: Core, head: Head) -> Iterator[Made]:
+def versions_in(core: Core, head: Head) -> Iterator[Made]:
     """The versions of a slot, the newest first."""
     newest = core.holdings.get(head.actuation, Actuation)
     return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
 
 
-def _last_copied(core: Core, head: Head, to: str) -> Made | None:
-    """The newest version that was copied, and that was not rolled back."""
-    copied = (each for each in _versions(core, head) if _is_copied(core, each, to))
-    return next((each for each in copied if "rolled_back" not in taken_back(core.holdings, each)), None)
-
-
-def _is_copied(core: Core, made: Made, to: str) -> bool:
-    return any(
-        released(each.holdings, twin, to) for each, twin in ((core, made), *core.coalitions.twins(core, made))
+def _versions_beside(core: Core, made: Made) -> Iterator[Made]:
+    """The versions of the slot of one, the newest first."""
+    body = made.body
+    heads = core.store.heads(
+        filed_as(body.asset, made.header.realm), body.partition, coalition=core.coalition
+    )
+    return versions_in(
+        core, heads[0] if heads else Head(core.coalition, body.asset, body.partition, 0, made.id)
     )
 
 
-def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
-    lacks = together(lacking_for(core, made, to).values())
-    for each, classes in answers(core.holdings, governance_in(core), made, to, core.clock.now()):
-        if each.body.claim == COPY_DECLINED and set(classes) & set(lacks.each_version):
-            who, why = (
-                getattr(credential_of(core, each), "subject", ""),
-                each.body.parameters.get("reason", ""),
-            )
-            return Result(made, to, "declined", lacks, f"{who} has declined it: {named(str(why))}", last)
-    withheld = "no release gives it to everybody who would get it" if lacks.withheld else ""
-    if reason := why_outdated(core, made) or withheld:
-        return Result(made, to, "outdated", lacks, reason, last)
-    return Result(made, to, "waiting" if lacks else "approved", lacks, last_approved=last)
+def last_copied(core: Core, made: Made, to: str) -> Made | None:
+    """The newest version in the slot of one that was copied, and that was not rolled back."""
+    copied = (version for version in _versions_beside(core, made) if is_copied(core, version, to))
+    return next(
+        (version for version in copied if "rolled_back" not in taken_back(core.holdings, version)), None
+    )
 
 
-def approvals_of(core: Core, result: Result) -> list[VerifiedRecord[Observation]]:
+def is_copied(core: Core, made: Made, to: str) -> bool:
+    return any(released(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
+
+
+def why_replaced(core: Core, made: Made, to: str) -> str:
+    """How newer versions have ended a result; empty if they have not."""
+    last = last_copied(core, made, to)
+    if last is not None and last.body.generation > made.body.generation:
+        return "a newer version was copied"
+    newest = {version.id for version in islice(_versions_beside(core, made), WAITING_MAX)}
+    if made.id in newest or is_copied(core, made, to):
+        return ""
+    return f"it is not among the {WAITING_MAX} newest versions"
+
+
+def approvals_of(core: Core, made: Made, to: str) -> list[VerifiedRecord[Observation]]:
     """The approvals of a version itself that count for its copy."""
-    found = {
-        said.id: said
-        for member in lacking_for(core, result.made, result.to)
-        for said, classes in answers(
-            core.holdings, governance_in(core), result.made, member, core.clock.now()
-        )
-        if said.body.claim != COPY_DECLINED and set(classes) & set(result.lacks.each_version)
+    approvals = {
+        answer.id: answer
+        for member, lacks in lacking_for(core, made, to).items()
+        for answer, classes in answers(core.holdings, governance_in(core), made, member, core.clock.now())
+        if answer.body.claim != COPY_DECLINED and set(classes) & set(lacks.each_version)
     }
-    return list(found.values())
+    return list(approvals.values())
 
 
-def why_outdated(core: Core, made: Made) -> str:
-    """The change since its permit that outdates a version, in any of its coalitions; empty if there is none."""
-    records, found = [(core, made), *core.coalitions.twins(core, made)], set[str]()
+def why_outdated(core: Core, made: Made, to: str) -> str:
+    """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
+    records, found = with_twins(core, made), set[str]()
     for each, twin in records:
         if reason := _changed(each, twin) or _list_changed(each, twin, found):
             return reason
+        if any(lacks.withheld for lacks in lacking_for(each, twin, to).values()):
+            return "no release gives it to everybody who would get it"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
     for name in sorted({name for _, twin in records for name in _lists(twin)} - found):
         permit = core.holdings.get(made.body.permit, Permit)
@@ -193,24 +166,20 @@ def lacking_for(core: Core, made: Made, to: str) -> dict[str, Lacking]:
     }
 
 
-def together(found: Iterable[Lacking]) -> Lacking:
+def merged(lacks: Iterable[Lacking]) -> Lacking:
     """All reasons against several copies."""
-    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
+    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, lacks), strict=True)
     return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 
 
-def _is_wrong(core: Core, made: Made) -> bool:
-    """Whether a version, or one that it was made from, was found wrong."""
-    found = against(core.holdings, made, core.clock.now())
-    return found is None or bool(found.codes) or found.marked
-
-
 def _changed(core: Core, made: Made) -> str:
-    """A finding, a restore or a change of rules that outdates a version; empty if there is none."""
+    """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, made.header.governance
     permit = holdings.get(made.body.permit, Permit)
     ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
-    if permit is None or ask is None or state is None or _is_wrong(core, made) or lineage_problem(core, made):
+    if permit is None or ask is None or state is None:
+        return "this node does not hold its permit"
+    if is_wrong(holdings, made.id, core.clock.now()):
         return "it was found wrong, or data that it was made from"
     if any(not restore.predates(made.record) for restore in core.restored.read()[-1:]):
         return "this node was restored from a backup since, and may have forgotten a decline or a newer copy"
@@ -265,5 +234,8 @@ def _newest(core: Core, asset: str, realm: str) -> list[tuple[Core, Made]]:
 
 
 def _differ(one: Made, other: Made) -> bool:
+    if other.body.content.salted and other.body.subjects is not None:
+        # Salted digests always differ. All versions of a list have their index under one key.
+        return one.body.subjects != other.body.subjects
     is_unbound = one.body.content.bound_by == "nothing" and one.body.generation != other.body.generation
     return is_unbound or one.body.content.digest != other.body.content.digest

@@ -6,23 +6,27 @@ no step that reads it until its writer makes it again. This is the node's own ch
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Final
 
+from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, version_named
-from comity.attestation.judgement.lineage import Epochs, actuation_problem
+from comity.attestation.judgement.lineage import actuation_problem
 from comity.attestation.judgement.reporting_rights import Speakers, may_report
+from comity.attestation.judgement.tally import permit_problem
 from comity.attestation.machines.aftermath import weighed
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.stricter_policies import columns_withheld
+from comity.attestation.machines.stricter_policies import columns_withheld, stricter_since
 from comity.attestation.machines.voter import adverse_to
 from comity.node.client.observed import Observed
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.core.own_log import placed_controls
+from comity.node.facts.assets import governance_in
 from comity.node.facts.audit_mode import audit_modes
+from comity.node.messages.terms import obligation_form
 from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start, Verification
 from comity.protocol.relied import lineage_of
 from comity.protocol.spelling import column_as_written
@@ -76,32 +80,49 @@ def verdicts_on(core: Core, staged: AnyRecord) -> list[VerifiedRecord[Verificati
     return [each for each in only(Verification, about) if each.member == staged.member]
 
 
-def lineage_problem(
-    core: Core, actuation: VerifiedRecord[Actuation], passed_over: frozenset[str] = frozenset()
-) -> Finding | None:
-    """Why this node does not admit an actuation as lineage, or None.
+def with_twins(core: Core, made: VerifiedRecord[Actuation]) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
+    """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
+    return [(core, made), *core.coalitions.twins(core, made)]
 
-    It checks the certificate, the promotion and adverse records.
 
-    Args:
-        passed_over: codes of findings that are ignored here.
-    """
-    body = actuation.body
-    permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
-    if actuation.header.outcome != "promoted" or permit is None or intent is None:
-        return refuse("lineage_missing", asset=body.asset)
-    epochs: Epochs = core.holdings.epochs
-    held, _ = lineage_of((actuation.id,), core.holdings.get)
-    problem = actuation_problem(actuation, permit, intent, held, epochs)
-    if problem is not None:
-        return problem
-    adverse = weighed(core.holdings, actuation, core.clock.now())
+def certificate_problems(
+    versions: Iterable[tuple[Core, VerifiedRecord[Actuation]]],
+) -> Iterator[tuple[tuple[Core, VerifiedRecord[Actuation]], Finding]]:
+    """The versions that no sound permit has allowed. Each permit is checked once: it may cover thousands."""
+    checked: dict[bytes, Finding | None] = {}
+
+    def once(
+        permit: VerifiedRecord[Permit],
+        intent: VerifiedRecord[Intent],
+        held: Mapping[bytes, AnyRecord],
+        epoch: EpochState,
+    ) -> Finding | None:
+        if permit.id + intent.id not in checked:
+            checked[permit.id + intent.id] = permit_problem(permit, intent, held, epoch)
+        return checked[permit.id + intent.id]
+
+    for core, made in versions:
+        permit, intent = (
+            core.holdings.get(made.body.permit, Permit),
+            core.holdings.get(made.body.intent, Intent),
+        )
+        if made.header.outcome != "promoted" or permit is None or intent is None:
+            yield (core, made), refuse("lineage_missing", asset=made.body.asset)
+            continue
+        held, _ = lineage_of((made.id,), core.holdings.get)
+        if (problem := actuation_problem(made, permit, intent, held, core.holdings.epochs, once)) is not None:
+            yield (core, made), problem
+
+
+def findings_against(core: Core, made: VerifiedRecord[Actuation]) -> list[Finding]:
+    """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
+    adverse = weighed(core.holdings, made, core.clock.now())
     if adverse is None:
         raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
-    if actuation.id in adverse.struck:
-        return refuse("input_struck", reason=adverse.struck[actuation.id], **version_named(actuation))
-    against = (finding for findings in adverse.against.values() for finding in findings)
-    return next((finding for finding in against if finding.cause.code not in passed_over), None)
+    findings = [finding for findings in adverse.against.values() for finding in findings]
+    if made.id in adverse.struck:
+        return [refuse("input_struck", reason=adverse.struck[made.id], **version_named(made)), *findings]
+    return findings
 
 
 def held_version(core: Core, target: bytes) -> VerifiedRecord[Actuation]:
@@ -156,6 +177,23 @@ def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None
         f"{slot} was made under an earlier policy, and the policy in force withholds some of its columns. Nobody reads"
         f" it until {made.member} makes it again. The columns are: {names}"
     )
+
+
+def why_stricter(core: Core, made: VerifiedRecord[Actuation]) -> str:
+    """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
+    holdings = core.holdings
+    permit, intent = holdings.get(made.body.permit, Permit), holdings.get(made.body.intent, Intent)
+    if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
+        return "this node does not hold its permit, so it cannot compare the rules"
+    stricter = stricter_since(holdings, governance_in(core), made, intent, permit)
+    rules = f"it was made under earlier rules, and those of {core.name} now"
+    if stricter.columns:
+        return (
+            f"{rules} withhold some of its columns: {first_of([*map(column_as_written, stricter.columns)])}"
+        )
+    if stricter.obligations:
+        return f"{rules} ask to {first_of([obligation_form(one).in_words() for one in stricter.obligations])}"
+    return f"{rules} refuse it" if stricter.refuses else ""
 
 
 def require_up_to_date(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.machines.releasing import Lacking
@@ -19,17 +19,37 @@ UNTIL_COPIED: Final = (
 OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 
 
-def copy_ended(made: Actuation, member: str, state: str, reason: str) -> TermForm:
+def copy_ended(made: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = ", and have the new version approved" * (reason != OUT_OF_DATE_WORDS)
+    approved = ", and have the new version approved" * is_result
     said = f"{_version(made)} is not copied: {reason}. Make the asset again{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return TermForm(code, {"asset": made.asset, "member": member}, message=said)
 
 
+def copy_due(*, is_result: bool) -> TermForm:
+    """Why a copy that is cleared is not made yet."""
+    if is_result:
+        return TermForm("copy_due", message=f"this version is approved; {UNTIL_COPIED}")
+    return TermForm(
+        "copy_due", message="nothing holds it back any more: the next run that reads or writes it copies it"
+    )
+
+
 def crossing_ended(made: Actuation, member: str, owner: str) -> TermForm:
     said = f"{_version(made)} is not copied: no agreement of its owner {owner} to the crossing is in force"
     return TermForm("copy_not_agreed", {"asset": made.asset, "member": member, "owner": owner}, message=said)
+
+
+def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
+    """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
+    whom = "partners" if member == EVERYBODY else member
+    message = f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
+    if coalitions:
+        names = " and ".join(coalitions)
+        message = f"{names} have each decided on {asset}, so name a location for each member"
+        message += " instead of one for everybody"
+    return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
 def _version(made: Actuation) -> str:
@@ -40,8 +60,6 @@ def copy_lacks(made: Actuation, member: str, lacks: Lacking, coalition: str = ""
     """The permissions that a copy for a member lacks, and what would help."""
     asset, to = made.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
-    if lacks.out_of_date:
-        yield copy_ended(made, member, "outdated", OUT_OF_DATE_WORDS)
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"
         policy = f"the policy of {coalition}" if coalition else "the policy"

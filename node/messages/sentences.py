@@ -23,8 +23,8 @@ STANDINGS: Final = {
     "deferred": "something is missing, such as an approval",
     "held": "too few members have voted; it continues by itself",
     "permitted": "decided by a quorum",
-    "stopped": "but no work can start under it: a record that it depends on was withdrawn, or one counts against it."
-    " It is asked for again when its step runs again",
+    "stopped": "but no work can start under it: rules have changed, a record that it depends on was withdrawn, or one"
+    " counts against it. It is asked for again when its step runs again",
     "refused": "decided; it is not carried out",
     "expired": "it was open for too long, or is from before this node was restored",
     "withdrawn": "its own organization ended it before a decision",

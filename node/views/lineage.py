@@ -13,15 +13,18 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.judgement.claims import permitted_classes, read_version
 from comity.attestation.judgement.recognition import vouchings
-from comity.attestation.machines.aftermath import against, taken_back
+from comity.attestation.machines.aftermath import taken_back
 from comity.attestation.machines.holdings import Holdings
+from comity.node.clearance.clearing import why_not_read
 from comity.node.client.engine_types import enforced
+from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Listed
 from comity.node.core.core import Core
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.crossed import crossed_into
+from comity.node.core.reach import OUT
 from comity.node.facts.revocations import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
 from comity.node.messages.vouchers import vouched_rows
@@ -260,8 +263,12 @@ def _codes_against(core: Core, made: VerifiedRecord[Actuation]) -> frozenset[str
     """Why a version may not be used, as codes; empty if nobody reported anything."""
     if not core.holdings.adverse_about({made.id}) and not core.holdings.slot_rivals(made):
         return frozenset()
-    found = against(core.holdings, made, core.clock.now())
-    return found.codes if found is not None else frozenset()
+    causes = (cause for cause in why_not_read(core, made) if cause.code != OUT)
+    return frozenset(_code_of(cause) for cause in causes)
+
+
+def _code_of(cause: TermForm) -> str:
+    return str(cause.parameters["reason"]) if cause.code == "input_struck" else cause.code
 
 
 def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:

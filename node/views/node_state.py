@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from comity import __version__
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.machines.pursuit import UNDECIDED
+from comity.node.clearance.clearing import is_stopped
 from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
 from comity.node.client.problems import Refused, not_found
@@ -24,7 +25,6 @@ from comity.node.facts.answers import answer, claimed_outputs
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.declined import classes_wanted, declined, partner_told
 from comity.node.facts.entitlements import approvals_shown, classes_held
-from comity.node.facts.permit_use import is_stopped
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.facts.standings import (
     data_classes_of,

@@ -20,7 +20,7 @@ from comity.attestation.judgement.case import Case, CompiledPolicy, Fault, Gover
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.releasing import lacking, released
-from comity.attestation.machines.stricter_policies import columns_withheld
+from comity.attestation.machines.stricter_policies import columns_listed, columns_withheld
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import (
@@ -34,7 +34,7 @@ from comity.node.client.governance_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
-from comity.node.facts.assets import columns_listed, governance_in
+from comity.node.facts.assets import governance_in
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import obligation_form

@@ -10,18 +10,22 @@ from comity.attestation.machines.releasing import (
     MEMBER,
     Lacking,
     agreements,
-    lacking,
     recipients_waited_for,
     subject_of,
 )
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.copies import Result, all_results, copy_causes, copy_request, results_in
+from comity.node.clearance.request import Remedy
 from comity.node.client.forms import TermForm
+from comity.node.client.governance_forms import copy_codes
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
-from comity.node.facts.results import Result, all_results, approvals_of, own_slots, result_of, results_in
+from comity.node.facts.results import approvals_of, is_copied, merged, own_slots, sharing
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.messages.copy_causes import UNTIL_COPIED, copy_ended, copy_lacks
+from comity.node.facts.versions import with_twins
+from comity.node.messages.copy_causes import copy_due, copy_lacks
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.node_state import intent_row
@@ -99,29 +103,36 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
 
 
 def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
-    """Why partners get no copy of a version yet, as the code location would say it. It says so only when it copies."""
+    """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
     asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
-    lacks = [
-        term
-        for _, member, each in _lacking(core, {asset: made})
-        for term in copy_lacks(made.body, member, each)
-    ]
-    for each in (result_of(core, made, to) for to in recipients_waited_for(core.holdings, made)):
-        if each.reason:
-            lacks.append(copy_ended(made.body, each.to, each.state, each.reason))
-        elif each.state == "approved":
-            lacks.append(TermForm("copy_due", message=f"this version is approved; {UNTIL_COPIED}"))
-        lacks += () if each.reason else copy_lacks(made.body, each.to, each.lacks)
+    if made.member != core.identity.member:
+        return []
+    waiting = {
+        to for holder, twin in with_twins(core, made) for to in recipients_waited_for(holder.holdings, twin)
+    }
+    recipients = {to for to in waiting if not is_copied(core, made, to)}
+    recipients |= core.coalitions.held_back.get((asset, made.body.partition), set())
+    lacks: list[TermForm] = []
+    has_releases = any(bundle.policy.releases for bundle in core.policies)
+    for to in sorted(recipients or {member for _, member, _ in _lacking(core, {asset: made})}):
+        if not has_releases and any(holder is not core for holder, _ in sharing(core, made, to)):
+            # The receiver's coalition shows it, and commands name that one.
+            continue
+        request = copy_request(core, made, to)
+        unmet = list(unmet_by(request))
+        lacks += copy_causes(request, unmet)
+        if not unmet and not is_copied(core, made, to):
+            lacks.append(copy_due(is_result=bool(request.results)))
     if not lacks or asked is None:
         return []
-    reasons = "; ".join(term.message for term in lacks)
+    reasons = "; ".join(sorted({term.message for term in lacks}))
     return [
         {
             "at": made.header.at,
             "run": asked.body.run.run,
             "step": asked.body.run.step,
             "message": f"{asset} is written, and some or all partners get no copy of it: {reasons}",
-            "codes": sorted({term.code for term in lacks}),
+            "codes": copy_codes(lacks),
         }
     ]
 
@@ -182,12 +193,14 @@ def _results(core: Core) -> Iterator[ReleaseEntry]:
             "generation": made.body.generation,
             "digest": made.body.content.digest.hex(),
             "rows": made.body.content.rows,
-            "reason": each.reason,
+            "reason": each.reason
+            or ("" if each.lacks else "; ".join(cause.message for cause in each.causes)),
         }
-        yield from [row] if state != "approved" else ()
-        for said in approvals_of(core, each) if state == "approved" else ():
-            who = [getattr(credential_of(core, said), "subject", said.member)]
-            yield {**row, "who": who, "until": said.body.not_after, "record": said.id.hex()}
+        is_agreed = not each.reason and not each.lacks
+        for approval in approvals_of(core, made, each.to) if is_agreed else ():
+            who = [getattr(credential_of(core, approval), "subject", approval.member)]
+            yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
+        yield from () if is_agreed and approvals_of(core, made, each.to) else [row]
 
 
 def _classes(made: VerifiedRecord[Actuation]) -> list[str]:
@@ -210,13 +223,14 @@ def _waiting(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterat
 
 def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[tuple[str, str, Lacking]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
-    governance, own = core.holdings.governance(), core.identity.member
-    if governance is None:
-        return
-    for asset, made in newest.items():
+    own = core.identity.member
+    for asset, made in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():
         # The rules of this coalition also hold for copies in those that the version has crossed into.
-        others = (m for other, _ in core.coalitions.twins(core, made) for m in other.holdings.epoch.members)
-        for member in dict.fromkeys((*governance.epoch.members, *others)) if made.member == own else ():
-            lacks = lacking(core.holdings, governance, made, member, core.clock.now())
-            if member != own and lacks and not (lacks.withheld or lacks.each_version or lacks.out_of_date):
+        members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
+        for member in sorted(members - {own}) if made.member == own else ():
+            request = copy_request(core, made, member)
+            lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
+            if not lacks or lacks.withheld or lacks.each_version:
+                continue
+            if all(unmet.remedy is not Remedy.NEW_VERSION for unmet in unmet_by(request)):
                 yield asset, member, lacks

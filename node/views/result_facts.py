@@ -9,13 +9,14 @@ from typing import Any
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.machines.releasing import COPY_DECLINED, answers
 from comity.attestation.policy.releases import EVERYBODY
+from comity.node.clearance.copies import Result, results_in, results_of, why_no_look
 from comity.node.client.look_forms import ResultDetails
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.entitlements import author_of, credentials_for
-from comity.node.facts.looks import classes_to_look, results_of, why_ended
-from comity.node.facts.results import Made, Result, results_in
+from comity.node.facts.looks import classes_to_look
+from comity.node.facts.results import Made
 from comity.node.facts.targets import target_of
 from comity.node.facts.versions import held_version
 from comity.node.messages.terms import obligation_form
@@ -59,7 +60,7 @@ def result_details(core: Core, name: str) -> ResultDetails:
         "version": made.id.hex(),
         "digest": body.content.digest.hex(),
         "facts": [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()],
-        "ended": why_ended(core, made),
+        "ended": why_no_look(core, made),
     }
 
 
@@ -91,6 +92,8 @@ def _recipient(core: Core, result: Result) -> str:
     who, lacks = f"Every {_everybody(core)}" if result.to == EVERYBODY else result.to, result.lacks
     missing = [*(f"an approval in the role {words.name(each)}" for each in lacks.approvals)]
     missing += (f"the agreement of {each}" for each in lacks.owners)
+    if result.state == "waiting" and not missing:
+        return f"{who} gets no copy yet: {'; '.join(cause.message for cause in result.causes)}."
     return {
         "waiting": f"{who} gets a copy after {words.row(missing)}.",
         "approved": f"{who} gets a copy: it is approved.",

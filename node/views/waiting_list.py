@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
+from comity.node.clearance.copies import Result
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
@@ -19,7 +20,6 @@ from comity.node.facts.declined import partner_told
 from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.fair_shares import fair_share
 from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
-from comity.node.facts.results import Result
 from comity.node.facts.standings import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form

@@ -26,7 +26,7 @@ from comity.attestation.judgement.claims import (
     permitted_classes,
 )
 from comity.attestation.judgement.reviews import is_statement
-from comity.attestation.machines.releasing import recipients_waited_for
+from comity.node.clearance.clearing import why_not_read
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm, TermForm
@@ -158,6 +158,7 @@ def why(core: Core, name: str, column: str = "") -> Reasons:
         "generation": asked.head.generation if asked.head is not None else 0,
         "wrong": _wrong(core, asked.made or asked.head),
         "marks": _marks(core, newest),
+        "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
         "unvouched": [plain_term(cause_form(each)) for each in unvouched],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
         "observed": asked.kind == "asset" and core.observed().covers(asked.name),
@@ -201,12 +202,15 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
         told = _refusals_of(core, lambda form: asked.name in form.assets, since)
-        records = [(core, newest), *core.coalitions.twins(core, newest)] if newest is not None else []
-        if any(recipients_waited_for(each.holdings, made) for each, made in records):
-            # An approval or a change of a list has outdated what the step said.
-            told = [each for each in told if not any(code.startswith(COPY) for code in each["codes"])]
-        is_told = any(code.startswith(COPY) for each in told for code in each["codes"])
-        return told if is_told or newest is None else [*told, *copies_lacking(core, newest)]
+        if newest is None:
+            return told
+        held = copies_lacking(core, newest)
+        # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
+        of_store = [refusal for refusal in told if refusal["codes"] == ["copy_undecided"] and not held]
+        failures = [
+            refusal for refusal in told if not any(code.startswith(COPY) for code in refusal["codes"])
+        ]
+        return [*failures, *of_store, *held]
     runs = {asked.name} if asked.kind == "run" else {each.body.run.run for each in asked.intents}
     return _refusals_of(core, lambda form: form.run in runs)
 

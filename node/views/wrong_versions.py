@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
 from comity.attestation.machines.aftermath import against, out_of_date, taken_back
+from comity.node.clearance.clearing import why_not_read
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
+from comity.node.core.reach import OUT
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.store.head_names import filed_as
 from comity.node.views.version_reports import said_of
@@ -102,7 +104,7 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
     if not states and not said:
         return None
     is_old = out_of_date(core.holdings, made.id, core.clock.now())
-    state = cast("WrongState", min(states)) if states else "barred" if failed or is_old else "marked"
+    state = cast("WrongState", min(states)) if states else "barred" if _is_barred(core, made.id) else "marked"
     told = failed or [row for row in said if row["cause"]] or said
     back = [r.header.at for r in core.holdings.adverse_about({made.id}) if r.header.kind == "actuation"]
     stands = _in_its_place(core, made)
@@ -138,9 +140,8 @@ def _is_barred(core: Core, version: bytes) -> bool:
     """Whether the version itself was found wrong, so that it cannot replace another."""
     if not core.holdings.adverse_about({version}):
         return False
-    said = said_of(core, version)["said"]
-    is_failed = any(row["counts"] and row["claim"] != ANCESTOR_FAILED for row in said)
-    return is_failed or out_of_date(core.holdings, version, core.clock.now())
+    versions = core.holdings.get_all([version], Actuation)
+    return any(cause.code != OUT for made in versions for cause in why_not_read(core, made))
 
 
 def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:

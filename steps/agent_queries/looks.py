@@ -168,7 +168,9 @@ class _Look:
         }
         part.notes += [f"{label}: {', '.join(some)}." for label, some in changed.items() if some]
         if old is None or not shared:
-            why = "the file of that version is gone" if old is None else "the versions share no column"
+            why = (
+                "that version is gone, or no longer counts" if old is None else "the versions share no column"
+            )
             part.notes.append(f"The rows cannot be compared: {why}.")
             return
         values, first, more = np.unique(self._hashes(new, shared), return_index=True, return_counts=True)

@@ -45,6 +45,7 @@ from comity.steps.python_api.place import Place
 from comity.steps.python_api.places import WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.tables.data_frames import PANDAS, Wanted, kept_in_memory
 from comity.steps.tables.formats import is_spark_frame
@@ -307,7 +308,9 @@ class Step:
         """The version of an input, verified if a policy covers it."""
         asset, partition = place.input(self._course, loads=loads), place.asset.partition
         try:
-            return self._course.read(asset, partition) if self._is_verified(place) else asset.find(partition)
+            if not self._is_verified(place):
+                return asset.find(partition)
+            version = self._course.read(asset, partition)
         except FileMissingError as exc:
             advice = ". If it lies elsewhere, name its store with store=... or COMITY_STORE"
             text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
@@ -318,6 +321,21 @@ class Step:
                 raise
             advice = "Its record has the digest of an engine: give it table=comity.Table(...), or load a frame of Spark"
             raise ReadRefused(f"{exc}. {advice}", exc.causes, self._course.answer) from None
+        self._copy_if_due(place, version)
+        return version
+
+    def _copy_if_due(self, place: Place, version: Found[Any]) -> None:
+        """Retry the copies of an own input that were refused or have failed."""
+        store = place.store
+        if place.is_partners or not isinstance(store, Files) or not store.publish:
+            return
+        client = self._course.client
+        with contextlib.suppress(NodeError):
+            given = store.copy_if_due(
+                lambda: client, client.governed_assets().member, place.asset.slot, version
+            ).given
+            if given is not None:
+                log.warning("Comity: %s", given.in_words())
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)

@@ -8,9 +8,10 @@ import msgspec
 import pytest
 
 import comity
-from comity.node.client import ActuationForm, NodeError, StartForm
+from comity.node.clearance import table as clearance
+from comity.node.clearance.request import Remedy, Unmet
+from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
-from comity.node.facts import sealing
 from comity.node.intents.work import keys
 from comity.protocol.editions import Edition
 from comity.protocol.execution import ShareRelease
@@ -142,14 +143,15 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     ) as step:
         for number, name in enumerate(names):
             step.write("released", table(number), partition=name)
-    lapsed, has_lapsed = set(), keys.has_lapsed
+    lapsed = set()
 
-    def first_has_lapsed(core, permit):
-        lapsed.update(() if lapsed else [permit.id])
-        return permit.id in lapsed or has_lapsed(core, permit)
+    def first_has_lapsed(request):
+        for core, _, permit in request.permits if request.use == "own_key" else ():
+            lapsed.update(() if lapsed else [permit.id])
+            yield from [Unmet(TermForm("permit_expired"), core)] * (permit.id in lapsed)
 
-    for module in (keys, sealing):
-        monkeypatch.setattr(module, "has_lapsed", first_has_lapsed)
+    row = clearance.Row(first_has_lapsed, Remedy.NEW_DECISION, {})
+    monkeypatch.setattr(clearance, "TABLE", (row, *clearance.TABLE))
     inputs = [comity.Asset(RELEASED, partition=each) for each in names]
     with comity.step(inputs=inputs, outputs=["pooled"], **study.of(study.institute)) as step:
         assert len(step.read(RELEASED)) == 3 * len(names)

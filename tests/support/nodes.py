@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
 import trio
 
 from comity.gossip.transport import Peer
+from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.core.core import Core
 from comity.node.core.gossiping import Gossiping
 from comity.node.core.identity import Identity
@@ -71,6 +73,7 @@ class RunningNode:
         self.store = MemoryStore(sha256(organization.name.encode())[:16])
         identity = Identity(organization.name, self.peer.name, organization.node)
         self.core = Core(identity, self.store, clock, ENGINES, (organization.epoch,), catches_up=True)
+        self.core.may_roll_back_to = partial(may_roll_back_to, self.core)
         self.service = Service(self.core, Inline())
         self.transport = MemoryTransport(network, self.peer.transport_key, self.service.handle_request)
         self._scope = trio.CancelScope()
@@ -84,6 +87,7 @@ class RunningNode:
         again.core = Core(
             self.core.identity, self.store, clock, ENGINES, (self.organization.epoch,), catches_up=True
         )
+        again.core.may_roll_back_to = partial(may_roll_back_to, again.core)
         again.service = Service(again.core, Inline())
         key, handler = self.peer.transport_key, again.service.handle_request
         again.transport = MemoryTransport(self.network, key, handler)

@@ -10,7 +10,7 @@ from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.carrying import Carrier, Collection
 from comity.attestation.machines.gathering import certificate_records
-from comity.attestation.machines.vouching import stated, word_on
+from comity.attestation.machines.vouching import decline_of, stated, word_on
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.execution import Actuation, Crossing, Item, ItemClass, Vouched
@@ -48,7 +48,10 @@ def above(members: Sequence[str], *recognised: Recognition, rules: str = VOUCHED
 def answer_of(member: Organization, request: AskVoucherFrame, now: int) -> Answer:
     """What a member's node answers a carrier."""
     member.holdings.admit(map(decode_record, request.records))
-    said = word_on(member.holdings, member.node, request.statement, request.crossings, now)
+    count = sum(len(crossing.versions) for crossing in request.crossings)
+    said = decline_of(member.holdings, request.statement, request.crossings, now) or word_on(
+        member.node, request.statement, count, now
+    )
     return (
         said
         if isinstance(said, DeclineFrame)

@@ -21,12 +21,14 @@ from comity.node.cli.decisions.intent_words import (
 )
 from comity.node.cli.decisions.why_answer import first_line
 from comity.node.cli.decisions.why_verdicts import (
+    State,
     causes_of_classes,
     failures_of,
     intents_meant,
     is_of_copy,
     listed_in,
     of_asset,
+    verdict_on_asset,
 )
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, flag, option
@@ -179,6 +181,8 @@ def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full:
     if said:
         out.print(said + "".join(silent))
 
+    printed: list[str] = []
+
     def say_part(one: str) -> None:
         here = replace(at, coalition=one)
         # Commands in the text name the coalition of the home that was opened last.
@@ -187,7 +191,7 @@ def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full:
         if _knows_nothing(found) and not all(map(_knows_nothing, answers.values())):
             out.print("This coalition has no record of it.")
         else:
-            _say_why(out, found, full=full, said=said)
+            _say_why(out, found, full=full, said=said, printed=printed)
 
     run_in_each(home, say_part)
 
@@ -216,10 +220,14 @@ def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
     return [(code, pages()[code]) for code in sorted(codes) if code in pages()]
 
 
-def _say_why(out: Console, found: Reasons, *, full: bool, said: str = "") -> None:
-    """Print the answer of one coalition. Its first line is left out if it was `said` for all coalitions."""
-    from comity.node.messages.catalogue import page_for
+def _say_why(
+    out: Console, found: Reasons, *, full: bool, said: str = "", printed: list[str] | None = None
+) -> None:
+    """Print the answer of one coalition. Its first line is left out if it was `said` for all coalitions.
 
+    Args:
+        printed: the reasons against copies that other parts have printed. They hold for all coalitions.
+    """
     # One coalition alone cannot tell why a column is missing.
     if (answer := first_line([found])) != said and not (said and found.get("column")):
         out.print(answer)
@@ -236,7 +244,23 @@ def _say_why(out: Console, found: Reasons, *, full: bool, said: str = "") -> Non
         out.print(f"Run {named(found['name'])}: {_counted(found)} known here.")
     elif full and found["what"] != "intent":
         out.print(f"{found['what'].replace('_', ' ').capitalize()} {found['name']}: the intent behind it.")
-    for refusal in found["refused"]:
+    _say_refused(out, found["refused"], [] if printed is None else printed)
+    for step in found["unasked"]:
+        _say_unasked(out, step)
+    for each in told:
+        _say_told(out, each, found, full=full)
+    if found["intents_more"]:
+        out.print(f"{found['intents_more']} older intents are not shown.")
+
+
+def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[str]) -> None:
+    from comity.node.messages.catalogue import page_for
+
+    for refusal in refusals:
+        if is_of_copy(refusal):
+            if refusal["message"] in printed:
+                continue
+            printed.append(refusal["message"])
         out.print(f"{_said_by_bridge(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
         out.print(f"  {visible(refusal['message'])}")
         for code in refusal["codes"]:
@@ -244,12 +268,6 @@ def _say_why(out: Console, found: Reasons, *, full: bool, said: str = "") -> Non
             if page is not None:
                 out.print(f"    Who can fix it: {page.who}. {page.how}")
             out.print(f"    comity cause {word(code)}")
-    for step in found["unasked"]:
-        _say_unasked(out, step)
-    for each in told:
-        _say_told(out, each, found, full=full)
-    if found["intents_more"]:
-        out.print(f"{found['intents_more']} older intents are not shown.")
 
 
 def _said_by_bridge(refusal: BridgeRefusal) -> str:
@@ -290,7 +308,11 @@ def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
     for cause in found.get("unvouched", ()):
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
-    _say_wrong(out, found["wrong"], found["actuation"])
+    for cause in found.get("barred", ()) if found["wrong"] is None else ():
+        out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
+    # "It" would be the newer request, of which the first line speaks.
+    is_subject = not found.get("realm") or verdict_on_asset(found).state in (State.INVALIDATED, State.TAINTED)
+    _say_wrong(out, found["wrong"], found["actuation"] if is_subject else "")
     if found["actuation"] or found["wrong"] is not None or found["observed"]:
         return
     if not found["governed"] and found["intents"]:
@@ -464,6 +486,8 @@ def came_of(each: ReasonIntent, now: int) -> str:
             part = " in part" if kind == "actuation" and _is_unfinished(each) else ""
             run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
             gone = "; the staged result was discarded" if each["work"][-1]["discarded"] else ""
+            if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
+                gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
             return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
     expires = each["decision"]["expires"] if each["decision"] is not None else 0
     return f"but expired since {when(expires)}" if now >= expires else f"may start until {when(expires)}"

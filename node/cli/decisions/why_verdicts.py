@@ -73,6 +73,7 @@ class Verdict:
     Attributes:
         label: the asset for people, with its partition.
         at, run, step: when and by whom it was requested.
+        generation: the version that the request asks for; 0 if there is no request.
         declared: the columns that the request declares.
         columns: the columns that the record of the write names.
         is_checked: whether the step has written its table by itself, and Comity has only checked it.
@@ -91,13 +92,15 @@ class Verdict:
     columns: tuple[str, ...] = ()
     is_checked: bool = False
     notes: tuple[str, ...] = ()
+    generation: int = 0
 
 
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
     every = list(verdicts)
-    newest = max(every, key=lambda each: (each.at, -each.state))
-    same = [each for each in every if each.run == newest.run]
+    newest = max(every, key=lambda each: (each.at, each.generation, -each.state))
+    # One run can ask twice, and only some coalitions may have decided on its second request.
+    same = [one for one in every if one.run == newest.run and not 0 < one.generation < newest.generation]
     worst = min(same, key=lambda each: each.state)
     return replace(
         worst,
@@ -142,9 +145,7 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         said = failures[0]
         verdict = Verdict(asset, label, State.STOPPED, said["at"], said["run"], reasons=(_message(said),))
     notes = list(verdict.notes)
-    if found["actuation"] and verdict.state < State.TAINTED and verdict.state is not State.INVALIDATED:
-        is_sound = wrong is None or wrong["actuation"] != found["actuation"]
-        notes += ["An earlier version is the newest on record."] * is_sound
+    notes += _notes_on_version(found, verdict.state)
     if any(mark["kind"] == "epoch" for mark in found["marks"]):
         notes.append("A stricter policy is in force now, so materialize it again.")
     if found.get("unvouched"):
@@ -154,6 +155,19 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
     if len(failures) < len(found["refused"]):
         notes.append("A copy for partners was withheld.")
     return replace(verdict, notes=tuple(notes))
+
+
+def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
+    """Return what became of the newest version, unless the state of the newest request says that."""
+    wrong, is_barred = reasons["wrong"], bool(reasons.get("barred"))
+    is_earlier = bool(reasons["actuation"]) and state < State.TAINTED and state is not State.INVALIDATED
+    if wrong is None and is_barred:
+        return ["No step may read its newest version now."]
+    if not is_earlier:
+        return []
+    if wrong is not None and is_barred and wrong["actuation"] == reasons["actuation"]:
+        return [f"The earlier generation {wrong['generation']} was invalidated, and no step may read it."]
+    return ["An earlier version is the newest on record."]
 
 
 def _has_sources(each: ReasonIntent) -> bool:
@@ -249,6 +263,10 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
     verdict = Verdict(
         asset, _label(found, asked, asset, version), State.REFUSED, asked["at"], asked["run"], asked["step"]
     )
+    wanted = (
+        number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
+    )
+    verdict = replace(verdict, generation=max(wanted, default=0))
     if version is None and asked["standing"] in _UNDECIDED:
         causes = [_reason(one) for one in asked["causes"] if one["mode"] != "restrict"]
         reasons = [*(f"it needs {_reason(need)}" for need in asked["needs"]), *causes]

@@ -321,7 +321,7 @@ def list_releases(at: Lister) -> None:
         ),
         "No releases.",
     )
-    single = (row for row in reversed(page.rows) if "version" in row and row["state"] != "waiting")
+    single = (row for row in reversed(page.rows) if "version" in row and what_next(row))
     notes = {(row["asset"], what_next(row)): row for row in single if not at.as_json}
     for (_, said), row in notes.items():
         Console().print(f"{in_words(row)} is {row['state']}: {said}.")

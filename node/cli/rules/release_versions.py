@@ -36,7 +36,9 @@ def chosen(
         and partition in (None, row.get("partition"))
         and (to in ("", "*") or row["to"] in (to, "*"))
     ]
-    found = {(row.get("partition"), row["to"]): row for row in fits if row["state"] in states}
+    # A version that has its approvals here may still wait for another coalition, or for the operator.
+    answerable = (row for row in fits if "approved" in states or not row["record"])
+    found = {(row.get("partition"), row["to"]): row for row in answerable if row["state"] in states}
     if version and len({row.get("version") for row in fits}) > 1:
         raise ConfigError(f"several ids begin with {version}: give more digits")
     if not found:
@@ -80,4 +82,7 @@ def what_next(row: ReleaseEntry) -> str:
     """Why a version is not copied although it waits for nobody, and what to do."""
     from comity.node.messages.copy_causes import UNTIL_COPIED
 
-    return f"{reason}. Make the asset again" if (reason := row.get("reason")) else UNTIL_COPIED
+    reason = row.get("reason")
+    if row["state"] == "waiting":
+        return reason or ""
+    return f"{reason}. Make the asset again" if reason else UNTIL_COPIED

@@ -13,6 +13,8 @@ from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pursuit import ENDED, UNDECIDED
 from comity.attestation.machines.requester_events import Withdrawn
+from comity.node.clearance.clearing import needs_new_decision
+from comity.node.clearance.request import HeldPermit
 from comity.node.client.forms import (
     ContextForm,
     StepForm,
@@ -24,7 +26,6 @@ from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
-from comity.node.facts.permit_use import doubtful, is_spoken_against
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of, run_of
 from comity.node.intents.drafting.ways import Chosen
@@ -244,11 +245,7 @@ def wants_asking(core: Core, intent: bytes) -> bool:
     pursuit = core.requester.pursuit(intent)
     if pursuit is None or (permit := pursuit.standing_permit) is None:
         return False
-    return (
-        core.clock.now() >= permit.body.expires
-        or bool(doubtful(core.holdings, permit))
-        or is_spoken_against(core.holdings, pursuit.intent, permit)
-    )
+    return needs_new_decision(HeldPermit(core, pursuit.intent, permit))
 
 
 def _lapsed_beside(core: Core, intent: bytes) -> list[bytes]:

@@ -23,6 +23,8 @@ from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.aftermath import against
 from comity.attestation.machines.vouching import Examiner, stated
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.request import Request
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
@@ -31,7 +33,7 @@ from comity.node.core.vouching import carried_from, lets_enter, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.sealing import seals
-from comity.node.facts.versions import lineage_problem, require_up_to_date
+from comity.node.facts.versions import require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
 from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
@@ -186,9 +188,9 @@ class _Border:
 
 
 def _require_lineage(core: Core, made: VerifiedRecord[Actuation]) -> None:
-    if (problem := lineage_problem(core, made)) is not None:
-        said = cause_form(problem.cause)
-        raise Refused(said.code, said.in_words(), 409, f"comity why {word(made.body.asset)}")
+    for unmet in unmet_by(Request("read", core, [(core, made)])):
+        hint = unmet.hint or f"comity why {word(made.body.asset)}"
+        raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
 
 def _is_of_partner(core: Core, asset: str) -> bool:

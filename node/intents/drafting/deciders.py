@@ -18,7 +18,7 @@ from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
-from comity.node.core.heads import standing_heads
+from comity.node.core.heads import newest_heads
 from comity.node.core.reach import OUT
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in
 from comity.node.intents.drafting.drafts import require_open
@@ -82,13 +82,6 @@ def _successor(core: Core, owner: str) -> Core:
     """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
     later = core.coalitions.successor_of(core)
     return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
-
-
-def newest_heads(cores: Iterable[Core], asset: str, partition: str, realm: str) -> dict[Core, bytes]:
-    """The ids of the version of a slot with the highest generation. Generations count across all coalitions."""
-    heads = {core: head for core in cores for head in standing_heads(core, asset, partition, realm)}
-    highest = max((head.generation for head in heads.values()), default=0)
-    return {core: head.actuation for core, head in heads.items() if head.generation == highest}
 
 
 def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:

@@ -17,13 +17,14 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.judgement.case import Case
 from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.stricter_policies import columns_listed
 from comity.attestation.machines.voter import build_case
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
-from comity.node.facts.assets import asset_id, columns_listed, governance_in, named_here
+from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.bounds import require_bounds
 from comity.node.facts.evidence import sources_named
 from comity.node.facts.unnamed_runs import realm_under

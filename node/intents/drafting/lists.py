@@ -1,13 +1,8 @@
-"""The lists by which rules leave out rows. The node makes each an input of the steps that it may apply to.
-
-Somebody may have withdrawn after a backup. So after a restore, steps and copies that rest on an older list are refused
-until the list is made again or confirmed (docs/spec/crossing.md section 6). A list that has been in audit mode has to
-be made again, too.
-"""
+"""The lists by which rules leave out rows. The node makes each an input of the steps that it may apply to."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache
 
@@ -17,16 +12,14 @@ from comity.attestation.policy.rules import Written
 from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
-from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.assets import asset_id
 from comity.node.facts.bounds import upgrade_hint
-from comity.node.facts.unconfirmed import waiting
-from comity.node.facts.versions import was_in_audit_mode
+from comity.node.facts.lists import applied_to, lists_named, require_lists, unrecorded
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.deciders import newest_version
-from comity.node.messages.escaping import word
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import decode, encode
 from comity.protocol.execution import Actuation, Intent
@@ -35,7 +28,7 @@ from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Obligation
 from comity.protocol.value_obligations import LISTS, PERIOD
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord
 
 
 def with_lists(core: Core, form: StepForm) -> StepForm:
@@ -122,66 +115,12 @@ def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obli
         return
     realm = realm_foreseen(core, form.credential, form.ticket)
     if not is_restored:
-        if _unrecorded(core, (name for some in names.values() for name in some), realm):
-            require_lists(core, _named_by(core, obligations) - names.keys(), realm)
+        if unrecorded(core, (name for some in names.values() for name in some), realm):
+            require_lists(core, lists_named(core, obligations) - names.keys(), realm)
         return
     slots = ((asset_id(core, each.asset), each.partition) for each in form.inputs)
     versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
-    applied = _applied_to(core, (made for each in versions if each for made in each.records.values()))
-    lists, made = _named_by(core, (*applied, *obligations)), {asset_id(core, o.asset) for o in form.outputs}
+    applied = applied_to(core, (made for each in versions if each for made in each.records.values()))
+    lists, made = lists_named(core, (*applied, *obligations)), {asset_id(core, o.asset) for o in form.outputs}
     # The step that makes a list again may read a table to which the list was applied.
     require_lists(core, lists - made if len(made) == 1 else lists, realm)
-
-
-def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: str) -> None:
-    """Refuse the copy of a version if a list waits that was applied to it.
-
-    Raises:
-        Refused: as `require_lists`.
-    """
-    require_lists(core, _named_by(core, _applied_to(core, records)), realm)
-
-
-def _applied_to(core: Core, versions: Iterable[AnyRecord]) -> list[Obligation]:
-    """The restrictions of versions, if this organization owns some of their data."""
-    states = (state for made in versions if (state := made.header.governance) is not None)
-    return [each for state in states if core.identity.member in state.owners for each in state.restrictions]
-
-
-def _named_by(core: Core, obligations: Iterable[Obligation | TermForm]) -> set[str]:
-    return {asset_id(core, str(each.parameters.get("list"))) for each in obligations if each.code in LISTS}
-
-
-def _unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
-    """The lists that have been in audit mode since their newest version, by their whole ids."""
-    ids = sorted({asset_id(core, name) for name in lists})
-    newest = ((name, newest_version(core.coalitions, name, "", realm)) for name in ids)
-    return [name for name, each in newest if each and was_in_audit_mode(*next(iter(each.records.items())))]
-
-
-def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
-    """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
-
-    Raises:
-        Refused: `input_without_lineage`, `restore_unconfirmed`.
-    """
-    for asset in _unrecorded(core, lists, realm)[:1]:
-        name, is_on = named_here(core, asset), core.observed().covers(asset)
-        said = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
-        first = f"run `comity observe end {word(name)}`, and " * is_on
-        raise Refused("input_without_lineage", said, 409, f"{first}materialize {name} again")
-    restore = core.restored.unconfirmed()
-    if restore is None:
-        return
-    newest = {
-        name: newest_version(core.coalitions, asset_id(core, name), "", realm) for name in sorted(lists)
-    }
-    old = [
-        named_here(core, name)
-        for name, version in newest.items()
-        if version is not None and not any(restore.predates(made.record) for made in version.records.values())
-    ]
-    if old:
-        names = first_of(old)
-        doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since"
-        raise waiting(core, doubt, f"materialize {names} again")

@@ -18,6 +18,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import PermittedItem, permitted_classes, permitted_items
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.lineage import state_after
+from comity.node.clearance.clearing import clear
+from comity.node.clearance.request import HeldPermit, Request
 from comity.node.client.forms import (
     STARTED_TOGETHER_MAX,
     ActuationAnswer,
@@ -32,7 +34,6 @@ from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
     promoted_partitions,
     require_free_slot,
-    require_nothing_adverse,
     require_within,
 )
 from comity.node.facts.salting import Permitted, hides_discarded, needs_salt
@@ -247,7 +248,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
                 if is_sealed and not each.seal:
                     raise Refused("store_not_sealing", f"policy seals {asset}, and this version is in clear")
                 if not looked:
-                    require_nothing_adverse(core.holdings, intent, permit)
+                    clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
                     looked = True
         except Refused:
             if found:

@@ -6,8 +6,9 @@ reads the notes (`node/maintenance/doctor_home.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Literal
 
 import msgspec
 
@@ -16,15 +17,16 @@ from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
-    Lacking,
     has_results,
-    lacking,
     recipients_waited_for,
     release,
     released,
 )
 from comity.attestation.policy.releases import checks_versions
-from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
+from comity.node.clearance.copies import copy_causes, copy_request, results_in
+from comity.node.clearance.request import Request, Unmet
+from comity.node.client.forms import GovernanceForm, PublishedForm
 from comity.node.client.governance_forms import (
     EVERYBODY,
     ApprovedCopy,
@@ -34,28 +36,16 @@ from comity.node.client.governance_forms import (
 )
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
-from comity.node.core.vouching import owners_withdrawn
-from comity.node.facts.assets import ADOPTION, governance_in, named_here
-from comity.node.facts.results import (
-    Result,
-    approvals_of,
-    lacking_for,
-    own_slots,
-    result_of,
-    results_in,
-    together,
-)
-from comity.node.facts.sealing import must_be_sealed
-from comity.node.facts.unconfirmed import approvers_waiting, term_of
+from comity.node.core.reach import OUT
+from comity.node.facts.assets import ADOPTION, named_here
+from comity.node.facts.results import approvals_of, lacking_for, merged, own_slots, sharing
 from comity.node.facts.versions import held_version
 from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
-from comity.node.intents.drafting.lists import require_lists_of_version
 from comity.node.intents.work.old_versions import old_version
-from comity.node.intents.work.reported_refusals import forget_copies
+from comity.node.intents.work.reported_refusals import forget_copies, note_held_back
 from comity.node.intents.work.sidecars import sidecar_for
-from comity.node.messages.copy_causes import copy_ended, copy_lacks, crossing_ended
 from comity.node.messages.terms import governance_form
 from comity.node.store.head_names import filed_as
 from comity.protocol.execution import Actuation, Intent, Permit
@@ -75,92 +65,75 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
     """
     core = core.coalitions.holder(actuation, core)
     made, _ = _own_version(core, actuation)
-    records = {core: made, **dict(core.coalitions.twins(core, made))}
-    sharing = _sharing(records, form.member)
-    if len(sharing) != 1:
-        return ReleaseAnswer(False, [], [], [_not_shared(made.body.asset, form.member, sharing)], "", "")
+    is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
+    if not is_known and not core.coalitions.are_several:
+        raise Refused("form_invalid", f"member: {form.member!r:.80} is not a member of the coalition", 422)
+    request = copy_request(core, made, form.member, in_clear=form.copying and not form.sealed)
     try:
-        core.require_signing()
-        require_lists_of_version(core, records.values(), made.header.realm)
-    except Refused as exc:
-        return ReleaseAnswer(False, [], [], [term_of(exc)], "", "")
-    if form.copying and not form.sealed and must_be_sealed(core, made):
-        text = f"policy seals {made.body.asset}, and this version is in clear: run `comity key seal` on its store"
-        return ReleaseAnswer(
-            False, causes=[TermForm("copy_not_sealed", {"asset": made.body.asset}, message=text)]
-        )
-    core = sharing[0]
-    made, state = _own_version(core, records[core].id)
-    members = core.holdings.epoch.members
-    # A coalition of one has nobody else yet: then the release has to be for everybody.
-    others = [each for each in members if each != core.identity.member] or [EVERYBODY]
-    now = core.clock.now()
-    readers = others if form.member == EVERYBODY else [form.member]
-    lacked = {
-        each: {member: lacking(each.holdings, governance_in(each), twin, member, now) for member in readers}
-        for each, twin in records.items()
-    }
-    found = {member: together(each[member] for each in lacked.values()) for member in readers}
-    results = {each: result for each, twin in records.items() if (result := _result(each, twin, form))}
-    ended = [
-        copy_ended(made.body, each.to, each.state, each.reason) for each in results.values() if each.reason
-    ][:1]
-    withdrawn = owners_withdrawn(core, made, form.member)
-    allowed = not ended and not withdrawn and not any(found.values())
-    record = released(core.holdings, made, form.member)
-    if record is None and allowed and form.copying:
-        approvals = (said.id for each in results.items() for said in approvals_of(*each))
-        said = release(core.identity.author, made, form.member, now, *approvals)
-        # A recipient reads the version that it got last, so it has to know of the copy.
-        core.publish(
-            [said], {*state.owners, *(found if results else ())} & set(members), durable=bool(results)
-        )
-        record = said.id
-        for each in core.coalitions:
-            forget_copies(each, made.body.asset)
-    wanted = {name for each in found.values() for name in each.approvals}
-    lacks = ended or _lacks(core, made.body, lacked, form.member if results else "")
-    lacks += (crossing_ended(made.body, form.member, owner) for owner in withdrawn)
-    return ReleaseAnswer(
-        allowed,
-        sorted({name for each in found.values() for name in each.needed}),
-        sorted({name for each in found.values() for name in each.withheld}),
-        lacks + [term for each in records for term in approvers_waiting(each, wanted)][:1],
-        record.hex() if record is not None else "",
-        sidecar_for(core, made.id) if allowed and form.copying else "",
-        _kept(core, made.body.asset, made.body.partition, made.header.realm).digests
-        if any(has_results(each.holdings) for each in core.coalitions)
-        else None,
-        bool(results),
-        old_version(core, made.body.previous, EXCHANGE) if form.copying and made.body.previous else None,
-    )
+        answer = _leave(clear(request), copying=form.copying)
+    except NotCleared as refusal:
+        if refusal.code == OUT:
+            raise
+        answer = _no_leave(request, refusal.unmet, copying=form.copying)
+    lacks, slot = merged(lack.lacking for lack in request.lacks), (made.body.asset, made.body.partition)
+    answer = replace(answer, approvals=sorted(lacks.needed), withheld=sorted(lacks.withheld))
+    if any(has_results(holder.holdings) for holder in core.coalitions):
+        kept = _kept(core, *slot, made.header.realm).digests
+        answer = replace(answer, kept=kept, each_version=bool(request.results))
+    previous = next((shared.body.previous for _, shared in sharing(core, made, form.member)), None)
+    if form.copying and previous is not None:
+        return replace(answer, old=old_version(core.coalitions.holder(previous, core), previous, EXCHANGE))
+    return answer
 
 
-def _lacks(
-    shared: Core, made: Actuation, lacked: Mapping[Core, Mapping[str, Lacking]], result_for: str
-) -> list[TermForm]:
-    """The causes of each coalition. They name it, unless only the recipient's coalition has releases."""
-    is_named = any(each.policy.releases for core in lacked if core is not shared for each in core.policies)
-    said: dict[str, TermForm] = {}
-    for core, found in lacked.items():
-        # One approval of a version serves all readers of a shared location, so one command is named.
-        for member, each in ({result_for: together(found.values())} if result_for else found).items():
-            said |= {term.message: term for term in copy_lacks(made, member, each, core.name * is_named)}
-    return list(said.values())
+def _leave(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseAnswer:
+    """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
+    request = cleared.request
+    (version,), receiver = request.versions, request.receiver
+    ((core, made),) = sharing(*version, receiver)
+    record = released(core.holdings, made, receiver)
+    if not copying:
+        return ReleaseAnswer(True, record=record.hex() if record else "")
+    _note_waiting(request)
+    forget_copies(core, made, receiver)
+    if record is None:
+        approvals = (approval.id for twin in request.records for approval in approvals_of(*twin, receiver))
+        copy = release(core.identity.author, made, receiver, core.clock.now(), *approvals)
+        told = set(made.header.governance.owners if made.header.governance else ())
+        if any(has_results(holder.holdings) for holder in core.coalitions):
+            # A recipient reads the version that it got last, so it has to know of the copy.
+            told.update(lacking_for(core, made, receiver))
+        core.publish([copy], told & core.holdings.epoch.members.keys(), durable=bool(request.results))
+        record = copy.id
+    return ReleaseAnswer(True, record=record.hex(), sidecar=sidecar_for(core, made.id))
 
 
-def _result(core: Core, made: VerifiedRecord[Actuation], form: ReleaseForm) -> Result | None:
-    """A version as a result of one coalition; None if it needs no approval of its own. Records that a copy waits."""
-    if not has_results(core.holdings):
-        return None
-    if form.member not in recipients_waited_for(core.holdings, made):
-        lacks = together(lacking_for(core, made, form.member).values())
-        if lacks.withheld or not lacks.each_version:
-            return None
-        if form.copying:
-            waits = release(core.identity.author, made, form.member, core.clock.now(), claim=COPY_WAITS)
-            core.publish([waits], (), durable=True)
-    return result_of(core, made, form.member, again=True)
+def _no_leave(request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, copying: bool) -> ReleaseAnswer:
+    ((core, made),) = request.versions
+    records = [
+        released(holder.holdings, twin, request.receiver)
+        for holder, twin in sharing(core, made, request.receiver)
+    ]
+    if copying:
+        note_held_back(core, made, request.receiver)
+    if copying and len(records) == 1 and not core.is_set_back:
+        _note_waiting(request)
+    record = next(filter(None, records), b"")
+    return ReleaseAnswer(False, causes=copy_causes(request, unmet), record=record.hex())
+
+
+def _note_waiting(request: Request[Literal["copy"]]) -> None:
+    """Record that a store keeps a result: where its officer finds it, and where its recipient does.
+
+    The recipient's own coalition may have no `each_version`. By this record, its steps go on reading the last copy.
+    """
+    receiver = request.receiver
+    for version in request.results:
+        checking = [(core, made) for core, made, _, lacks in request.lacks if lacks.each_version]
+        for core, made in (*checking, *sharing(*version, receiver)):
+            if receiver not in recipients_waited_for(core.holdings, made):
+                waits = release(core.identity.author, made, receiver, core.clock.now(), claim=COPY_WAITS)
+                core.publish([waits], (), durable=True)
 
 
 def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
@@ -189,9 +162,9 @@ def _kept(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
     ]
     results.sort(key=lambda each: -each.made.body.generation)
     digests = {each.made.id: each.made.body.content.digest.hex() for each in results}
-    approved = [
-        ApprovedCopy(r.to, r.made.id.hex(), digests[r.made.id]) for r in results if r.state != "waiting"
-    ]
+    # A result of several coalitions is named once, by any of its ids.
+    ready = {(r.to, r.made.body.generation): r.made.id for r in results if r.state != "waiting"}
+    approved = [ApprovedCopy(to, version.hex(), digests[version]) for (to, _), version in ready.items()]
     return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
 
 
@@ -217,34 +190,6 @@ def require_store_with_copies(core: Core, intent: Intent, permit: Permit, asset:
                 hint="write it with GovernedFilesIOManager or comity.Files; or, if it is an internal table, give it a"
                 " data class in the policy that no release with each_version covers",
             )
-
-
-def _sharing(cores: Iterable[Core], member: str) -> list[Core]:
-    """Those of the coalitions of a version in which it could be given to a member, or to everybody.
-
-    Raises:
-        Refused: `form_invalid`: the only coalition of the node does not have the member.
-    """
-    cores = list(cores)
-    every, present = cores[0].coalitions, cores[0].coalitions.present()
-    if member == EVERYBODY:
-        # The members of a coalition that the organization has left may still read the location.
-        is_alone = all(each.is_alone for each in every)
-        return cores[:1] if is_alone else [each for each in cores if each in present and not each.is_alone]
-    if not every.are_several and member not in cores[0].holdings.epoch.members:
-        raise Refused("form_invalid", f"member: {member!r:.80} is not a member of the coalition", 422)
-    return [each for each in cores if each in present and member in each.holdings.epoch.members][:1]
-
-
-def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
-    """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
-    names, whom = " and ".join(each.name for each in sharing), "partners" if member == EVERYBODY else member
-    message = (
-        f"{names} have each decided on {asset}, so name a location for each member instead of one for everybody"
-        if sharing
-        else f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
-    )
-    return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
 def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:

@@ -8,10 +8,10 @@ Spec: docs/spec/sealing.md.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 import structlog
@@ -20,22 +20,21 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.machines.gathering import authorities, within
+from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
+from comity.node.clearance.copies import reason_of
+from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of
 from comity.node.client.forms import StartAnswer, StartForm
 from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import Core
-from comity.node.core.crossed import together
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import (
-    has_lapsed,
     inputs_permitted,
     require_attested,
-    require_in_force,
-    require_readable,
     sealed_outputs,
     with_same_bytes,
 )
@@ -45,6 +44,7 @@ from comity.node.home.home import Home
 from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret_named
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import starts
+from comity.node.intents.work.reported_refusals import note_held_back
 from comity.protocol.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Ask, Intent, Permit, ShareRelease
@@ -62,6 +62,10 @@ from comity.protocol.verified import VerifiedRecord, only
 
 _REQUEST_BYTES: Final = 64 * KEYS_MAX
 """Room in a frame for the ids of the versions, and the signatures."""
+_LAPSES: Final = ("permit_expired", "voted_twice")
+"""The causes after which the same request may get a new permit."""
+
+KeyUse: TypeAlias = Literal["own_key", "partner_key", "check", "look"]
 
 log = structlog.get_logger("comity.node")
 
@@ -85,7 +89,7 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
         Refused: as `starts.start`; `store_not_sealing`, `sealing_unready`, `key_refused`. Nothing is begun then.
     """
     asset = asset_id(core, form.asset)
-    permits = list(_permits(core, id_in_form(form.intent, "intent")))
+    permits = permits_of(core, id_in_form(form.intent, "intent"))
     sealed = [
         each
         for holder, intent, permit in permits
@@ -121,20 +125,10 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
     return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
 
 
-def _permits(
-    core: Core, intent: bytes
-) -> Iterator[tuple[Core, VerifiedRecord[Intent], VerifiedRecord[Permit]]]:
-    """The permits of a step, each with its coalition and its intent."""
-    for holder, own in together(core, intent):
-        pursuit = holder.requester.pursuit(own)
-        if pursuit is not None and (permit := pursuit.standing_permit) is not None:
-            yield holder, pursuit.intent, permit
-
-
 # Inputs
 
 
-def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease, *, same_bytes: bool) -> Keys:
+def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_bytes: bool) -> Keys:
     """The keys of own versions. Those that its permit has not got before are put on record first.
 
     The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
@@ -147,7 +141,7 @@ def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease,
     Raises:
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
     """
-    core.require_signing()
+    core, versions = cleared.request.core, [made for _, made in cleared.request.versions]
     under = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
     known = {
         version for each in under if each.member == core.identity.member for version in each.body.versions
@@ -156,7 +150,7 @@ def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease,
     new: defaultdict[str, list[bytes]] = defaultdict(list)
     files = {made.id: (made, not made.body.seal) for made in versions}
     for made in versions if same_bytes else ():
-        others, in_place = with_same_bytes(core, made)
+        others, in_place = _stand_ins(core, made)
         files |= {each.id: (each, in_place or not each.body.seal) for each in (made, *others)}
     with _sealing():
         secrets = all_secrets(home)
@@ -187,6 +181,17 @@ def give(core: Core, home: Home, versions: Sequence[Made], giving: ShareRelease,
     return keys
 
 
+def _stand_ins(core: Core, made: Made) -> tuple[list[Made], bool]:
+    """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
+
+    A step can record any digest. So an earlier version that has ended is never reached through a later one.
+    """
+    same = with_same_bytes(core, made)
+    earlier = (other for other in same if other.body.generation < made.body.generation)
+    ended = [other for other in earlier if any(unmet_by(Request("read", core, [(core, other)])))]
+    return [other for other in same if other not in ended], not ended
+
+
 def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
     ordered = sorted(ids)
     return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
@@ -197,21 +202,56 @@ def _wrapped(keys: Keys, recipient: bytes) -> bytes:
         return wrap(keys, recipient)
 
 
-def _under_permit(
-    core: Core,
-    home: Home,
-    versions: Sequence[Made],
-    intent: VerifiedRecord[Intent],
-    permit: bytes,
-    recipient: bytes,
-    *,
-    same_bytes: bool,
-) -> bytes:
-    for made in versions:
-        require_readable(core, made, intent.member)
+def _under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *, same_bytes: bool) -> bytes:
+    ((_, intent, permit),) = cleared.request.permits
     _wrapped({}, recipient)
-    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit)
-    return _wrapped(give(core, home, versions, giving, same_bytes=same_bytes), recipient)
+    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
+    return _wrapped(give(cleared, home, giving, same_bytes=same_bytes), recipient)
+
+
+def _cleared_for_key(request: Request[KeyUse]) -> Cleared[KeyUse]:
+    """Clear keys. A partner learns no reason from a coalition that it is not in, and none about this node.
+
+    Raises:
+        Refused: `permit_expired` if a new decision may get them; `adverse_held`, `key_refused`, `governance_missing`.
+    """
+    try:
+        return clear(request)
+    except NotCleared as refusal:
+        first = refusal.unmet[0]
+        if first.remedy is Remedy.NEW_DECISION:
+            raise Refused(
+                "permit_expired" if refusal.code in _LAPSES else refusal.code, refusal.message
+            ) from None
+        if not request.receiver and first.remedy is Remedy.OPERATOR:
+            raise
+        reason = reason_of(first)
+        if request.receiver and first.core is not request.core:
+            reason = "its writer's node holds it back. Ask its writer why"
+        raise Refused(
+            "key_refused", f"{first.asset or request.versions[0][1].body.asset} gets no key: {reason}"
+        ) from None
+
+
+def _renewing(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"]]:
+    """Clear the permits of an own step. If one has lapsed, the members are asked again."""
+    try:
+        return clear(request)
+    except NotCleared as refusal:
+        lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
+        if not lapsed:
+            raise
+        for holder, intent, _ in request.permits:
+            if any(unmet.core is holder for unmet in lapsed):
+                holder.ask_again(intent.id)
+        raise Refused("permit_expired", lapsed[0].cause.message) from None
+
+
+def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: str, intent: bytes) -> Keys:
+    del cleared
+    data_keys.make_secret(home)
+    heading = Heading(asset, bytes(SECRET_ID_BYTES) + intent)
+    return {heading: heading.key(data_keys.derived_key(home, "values between ops"))}
 
 
 @dataclass(slots=True)
@@ -238,13 +278,10 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
     if answer.outcome not in PERMITTED:
         raise Refused("not_permitted", "the intent has no permit")
     same_bytes = form.same_bytes_in is not None
-    permits, outputs = list(_permits(core, intent_id)), {each.asset for each in answer.outputs}
-    for holder, intent, permit in permits:
-        if has_lapsed(holder, permit):
-            holder.ask_again(intent.id)
-    for each in permits:
-        require_in_force(*each)
-    for holder, intent, permit in permits:
+    permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
+    in_force = _renewing(Request("own_key", core, permits=permits))
+    for held in permits:
+        holder, intent, permit = held
         classes = [c for c in permitted_classes(intent.body, permit.body.claims) if c.group.asset in outputs]
         require_attested(classes, form.recipient)
         by_writer: defaultdict[tuple[Core, str], list[Made]] = defaultdict(list)
@@ -253,17 +290,18 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
                 by_writer[keeper, made.member].append(made)
         for (keeper, writer), versions in by_writer.items():
             if writer == core.identity.member:
-                asked = (versions, intent, permit.id, form.recipient.key)
-                wanted.wrapped.append(_under_permit(keeper, home, *asked, same_bytes=same_bytes))
+                cleared = _cleared_for_key(
+                    Request("own_key", keeper, [(keeper, made) for made in versions], [held])
+                )
+                wanted.wrapped.append(_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes))
             elif keeper is holder:
                 # A partner's version that has crossed is an input in its own coalition, too.
                 frames = _requests(holder, permit, [each.id for each in versions], form)
                 wanted.requests += [(holder, writer, frame) for frame in frames]
     if form.own:
-        data_keys.make_secret(home)
-        heading = Heading(min(outputs), bytes(SECRET_ID_BYTES) + intent_id)
-        key = heading.key(data_keys.derived_key(home, "values between ops"))
-        wanted.wrapped.append(_wrapped({heading: key}, form.recipient.key))
+        wanted.wrapped.append(
+            _wrapped(_key_between_ops(in_force, home, min(outputs), intent_id), form.recipient.key)
+        )
     return wanted
 
 
@@ -304,11 +342,8 @@ def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
     node = core.holdings.directory.find(permit.header) if permit is not None else None
     if permit is None or intent is None or node is None:
         raise Refused("key_refused", "the request has no permit")
-    if core.coalitions.part_in(core) != "member":
-        raise Refused("key_refused", "the writer has left this coalition")
     if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
         raise Refused("key_refused", "the node that has the permit has not signed the request")
-    require_in_force(core, intent, permit)
     classes = permitted_classes(intent.body, permit.body.claims)
     require_attested(classes, Recipient(request.recipient, request.attested))
     inputs = {made.id: made for _, made in inputs_permitted(core, intent, classes)}
@@ -318,7 +353,16 @@ def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
     if len(versions) < len(set(request.versions)):
         raise Refused("key_refused", "the permit does not name such a version of this writer as an input")
     same_bytes = request.same_bytes and len(versions) == 1
-    return _under_permit(core, home, versions, intent, permit.id, request.recipient, same_bytes=same_bytes)
+    held = [HeldPermit(core, intent, permit)]
+    try:
+        cleared = _cleared_for_key(
+            Request("partner_key", core, [(core, made) for made in versions], held, intent.member)
+        )
+    except Refused as refusal:
+        for made in versions if refusal.code == "key_refused" else ():
+            note_held_back(core, made, intent.member)
+        raise
+    return _under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
 def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
@@ -334,8 +378,8 @@ def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
         raise Refused(
             "key_refused", f"a check has no permit, so only {made.member} can check {made.body.asset}"
         )
-    require_readable(core, made, made.member, ("observation_failed",))
+    cleared = _cleared_for_key(Request("check", core, [(core, made)]))
     _wrapped({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
-    given = give(core, home, [made], giving, same_bytes=form.same_bytes_in is not None)
+    given = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
     return _wrapped(given, form.recipient.key)

@@ -7,8 +7,10 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
-from typing import Final
+from typing import Final, Literal
 
+from comity.node.clearance.clearing import Cleared, clear
+from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.client.value_forms import ListedValues, PermitValues, key_id
@@ -16,15 +18,14 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import governance_in
-from comity.node.facts.permit_use import require_nothing_adverse
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.lists import list_read, require_lists, require_periods_known
+from comity.node.intents.drafting.lists import list_read, require_periods_known
 from comity.node.intents.work.earlier import StepValues, realm_of_keys
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Actuation, Intent, Start
+from comity.protocol.execution import Intent
 from comity.protocol.extracts import source_of
 from comity.protocol.value_obligations import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED, period_of
 from comity.protocol.verified import VerifiedRecord
@@ -33,7 +34,7 @@ _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
-    """Raises: Refused: as `_require_in_force` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
+    """Raises: Refused: as `clear` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
     core = core.coalitions.holder(intent, core)
     answer, asked = decisions.answer(core, intent), core.holdings.get(intent, Intent)
     if answer.outcome not in PERMITTED or asked is None:
@@ -41,12 +42,11 @@ def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
     terms = [term for output in answer.outputs for term in output.obligations]
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
     lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
-    require_lists(core, lists, asked.header.realm)
     if any(period_of(term.code, term.parameters) is not None for term in terms):
         for each, _ in together(core, intent):
             require_periods_known(each)
-    if kinds or lists:
-        _require_in_force(core, intent)
+    # An answer without keys and lists only says what was replaced in the inputs.
+    cleared = clear(Request("values", core, permits=permits_of(core, intent))) if kinds or lists else None
     if OWN in kinds:
         data_keys.make_secret(home)
 
@@ -57,33 +57,22 @@ def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
         return ""
 
     step = StepValues(core, asked, answer, key_of)
-    found = PermitValues({}, {}, *step.earlier())
+    values = PermitValues({}, {}, *step.earlier())
+    if cleared is None:
+        return values
     for kind in sorted(kinds):
-        if key_of(kind) or not _is_met(found, answer, kind):
-            found.keys[kind] = _key(core, home, asked, kind)
+        if key_of(kind) or not _is_met(values, answer, kind):
+            values.keys[kind] = _given_key(cleared, home, asked, kind)
     for name in sorted(lists):
         leaves_out = any((term.code, term.parameters.get("list")) == (WITHOUT_LISTED, name) for term in terms)
-        found.lists[name] = _list(core, home, step, intent, name, in_any_spelling=leaves_out)
-    return found
+        values.lists[name] = _list(cleared, home, step, intent, name, in_any_spelling=leaves_out)
+    return values
 
 
-def _require_in_force(core: Core, intent: bytes) -> None:
-    """Check that work may still begin under the permits of a step, or has begun and goes on.
-
-    Raises:
-        Refused: `permit_expired`, `adverse_held`.
-    """
-    for holder, each in together(core, intent):
-        pursuit, now = holder.requester.pursuit(each), holder.clock.now()
-        if pursuit is None or (permit := pursuit.standing_permit) is None:
-            continue
-        if now >= permit.body.expires:
-            under = holder.holdings.under(permit.id)
-            ended = {record.body.start for record in under if isinstance(record.body, Actuation)}
-            goes_on = any(isinstance(record.body, Start) and record.id not in ended for record in under)
-            if not goes_on or now >= pursuit.intent.body.expires:
-                raise Refused("permit_expired", "ask again: the permit has expired")
-        require_nothing_adverse(holder.holdings, pursuit.intent, permit)
+def _given_key(
+    cleared: Cleared[Literal["values"]], home: Home, asked: VerifiedRecord[Intent], kind: str
+) -> bytes:
+    return _key(cleared.request.core, home, asked, kind)
 
 
 def _is_met(found: PermitValues, answer: StepAnswer, kind: str) -> bool:
@@ -145,9 +134,15 @@ def _with_earlier(core: Core) -> Iterator[bytes]:
 
 
 def _list(
-    core: Core, home: Home, step: StepValues, intent: bytes, name: str, *, in_any_spelling: bool
+    cleared: Cleared[Literal["values"]],
+    home: Home,
+    step: StepValues,
+    intent: bytes,
+    name: str,
+    *,
+    in_any_spelling: bool,
 ) -> ListedValues:
-    held = list_read(core, intent, name)
+    held = list_read(cleared.request.core, intent, name)
     if held is None:
         hint = "a list is a governed asset of this organization without partitions, which another step materializes"
         raise Refused("list_unusable", f"the step reads no version of the list {name}", 409, hint)

@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Literal
 
 from comity.attestation.machines.aftermath import taken_back
+from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
+from comity.node.clearance.request import Request
 from comity.node.client.forms import ReadAnswer, ReadForm, TermForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, together
-from comity.node.core.heads import standing_heads
+from comity.node.core.heads import newest_heads, standing_heads
+from comity.node.core.reach import OUT
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import lineage_problem, run_behind
-from comity.node.intents.drafting.deciders import newest_heads
+from comity.node.facts.versions import run_behind
 from comity.node.intents.work.sidecars import admit_sidecar, sidecar_for
 from comity.node.messages.escaping import named
-from comity.node.messages.terms import cause_form
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import VerifiedRecord
-
-_FAILED_CHECK: Final = frozenset({"observation_failed"})
 
 
 def read(core: Core, form: ReadForm) -> ReadAnswer:
@@ -42,8 +41,19 @@ def read(core: Core, form: ReadForm) -> ReadAnswer:
     wanted = _wanted(core, form, asset, pointed)
     if not wanted:
         return _not_admitted("lineage_missing", asset=asset)
-    with_partners_first = sorted(wanted, key=lambda each: each.is_alone)
-    answers = [_verified(each, form, digest, wanted[each], pointed) for each in with_partners_first]
+    held = {holder: holder.holdings.get(wanted[holder], Actuation) for holder in wanted}
+    versions = [(holder, made) for holder, made in held.items() if made is not None]
+    if len(versions) < len(wanted):
+        return _not_admitted("lineage_missing", asset=asset)
+    # The bridge gets the id that partners know.
+    versions.sort(key=lambda version: version[0].is_alone)
+    try:
+        cleared = clear(Request("check" if form.to_check and not form.intent else "read", core, versions))
+    except NotCleared as unmet:
+        if unmet.code == OUT:
+            raise
+        return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[unmet.unmet[0].cause])
+    answers = list(_verified(cleared, form, digest, pointed))
     if refusal := next((each for each in answers if not each.admitted), None):
         return refusal
     unrecorded = [
@@ -87,16 +97,18 @@ def _decided_on(
     return wanted
 
 
-def _verified(core: Core, form: ReadForm, digest: bytes, wanted: bytes, pointed: bytes | None) -> ReadAnswer:
-    """Whether a valid actuation of one coalition says that the bytes were made."""
-    asset = asset_id(core, form.asset)
-    actuation = core.holdings.get(wanted, Actuation)
-    if actuation is None:
-        return _not_admitted("lineage_missing", asset=asset)
-    passed_over = _FAILED_CHECK if form.to_check and not form.intent else frozenset[str]()
-    problem = lineage_problem(core, actuation, passed_over)
-    if problem is not None:
-        return ReadAnswer(admitted=False, actuation=wanted.hex(), causes=[cause_form(problem.cause)])
+def _verified(
+    cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, pointed: bytes | None
+) -> Iterator[ReadAnswer]:
+    """For each coalition: whether its record of the version says that the bytes were made."""
+    for core, made in cleared.request.versions:
+        yield _compared(core, form, digest, made, pointed)
+
+
+def _compared(
+    core: Core, form: ReadForm, digest: bytes, actuation: VerifiedRecord[Actuation], pointed: bytes | None
+) -> ReadAnswer:
+    asset, wanted = asset_id(core, form.asset), actuation.id
     if (actuation.body.asset, actuation.body.partition) != (asset, form.partition):
         return _of_another(actuation.body, asset, form.partition)
     content = actuation.body.content
@@ -138,7 +150,7 @@ def _changed(
     if (other.content.digest.hex(), other.content.size) == (form.digest, form.size):
         same_slot = (other.asset, other.partition) == (body.asset, body.partition)
         rolled_back = same_slot and _is_rolled_back(core, beside)
-        if rolled_back or lineage_problem(core, beside) is None:
+        if rolled_back or not any(unmet_by(Request("read", core, [(core, beside)]))):
             if not same_slot:
                 return _of_another(other, body.asset, body.partition)
             where = _whereabouts(core, beside, wanted)

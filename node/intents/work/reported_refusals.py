@@ -19,11 +19,14 @@ from comity.node.messages.terms import cause_form
 from comity.protocol.execution import Actuation
 from comity.protocol.outcome import Cause, Mode
 from comity.protocol.spelling import column_as_written
+from comity.protocol.verified import VerifiedRecord
 
 WORDS_MAX: Final = 2_000
 """Characters of a sentence, and of a name."""
 NAMES_MAX: Final = 64
 """Assets and codes of one refusal."""
+HELD_BACK_MAX: Final = 16_384
+"""Partitions whose refused recipients are remembered: more than one step makes."""
 
 
 def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
@@ -94,8 +97,22 @@ def _withheld_from(core: Core, read: InputRead) -> str:
     return f"{slot} {f'lacks the columns {listed}' if listed else 'may lack rows'}: {'; '.join(said)}"
 
 
-def forget_copies(core: Core, asset: str) -> None:
+def note_held_back(core: Core, made: VerifiedRecord[Actuation], recipient: str) -> None:
+    """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
+    held_back = core.coalitions.held_back
+    held_back.setdefault((made.body.asset, made.body.partition), set()).add(recipient)
+    if len(held_back) > HELD_BACK_MAX:
+        del held_back[next(iter(held_back))]
+
+
+def forget_copies(core: Core, made: VerifiedRecord[Actuation], recipient: str) -> None:
     """Forget why partners got no copy of an asset, because they get one now."""
-    left = [each for each in core.refusals if asset not in each[1].assets or not is_of_copy(each[1])]
-    core.refusals.clear()
-    core.refusals.extend(left)
+    core.coalitions.held_back.get((made.body.asset, made.body.partition), set()).discard(recipient)
+    for holder in core.coalitions:
+        left = [
+            (at, form)
+            for at, form in holder.refusals
+            if made.body.asset not in form.assets or not is_of_copy(form)
+        ]
+        holder.refusals.clear()
+        holder.refusals.extend(left)

@@ -11,11 +11,15 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Literal
 
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import permitted_items
+from comity.node.clearance.clearing import Cleared, clear
+from comity.node.clearance.request import HeldPermit, Request
 from comity.node.client.forms import STARTED_TOGETHER_MAX, StartAnswer, StartForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
@@ -23,10 +27,8 @@ from comity.node.core.crossed import together
 from comity.node.core.heads import standing
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
-    doubtful,
     promoted_partitions,
     require_free_slot,
-    require_nothing_adverse,
 )
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.filing import begun_by_others, may_begin
@@ -40,13 +42,14 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import APART
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Beginning:
     """The values that outputs share when they begin together.
 
     `about` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
     """
 
+    core: Core
     permit: VerifiedRecord[Permit]
     intent: VerifiedRecord[Intent]
     asset: str
@@ -54,6 +57,11 @@ class _Beginning:
     now: int
     about: dict[str, list[AnyRecord]]
     since: int | None
+
+    @cached_property
+    def cleared(self) -> Cleared[Literal["start"]]:
+        """Raises: NotCleared: no new work may begin."""
+        return clear(Request("start", self.core, permits=[HeldPermit(self.core, self.intent, self.permit)]))
 
 
 def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
@@ -131,12 +139,12 @@ def _checked(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning
 
 @dataclass(frozen=True, slots=True)
 class _Ready:
-    """A partition that may begin, with its next attempt. If it has begun already, `begun` is the id of its start."""
+    """A partition that may begin, with its next attempt. `basis` is its clearance, or its start's id."""
 
     partition: str
     put_back: str
     attempt: int
-    begun: bytes | None = None
+    basis: Cleared[Literal["start"]] | bytes
 
 
 def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
@@ -149,16 +157,16 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
     if permit is None:
         raise Refused("not_permitted", f"the intent's state is {pursuit.standing}")
     _require_listed(intent.body, permit.body, asset, form.partition)
-    if since is None:
-        _require_in_time(permit, now)
-    require_nothing_adverse(core.holdings, intent, permit)
-    if voters := doubtful(core.holdings, permit):
-        what = f"without {' and '.join(voters)}, shown to have voted twice, the permit has no quorum"
-        raise Refused("voted_twice", what, hint="ask again: the others' votes may suffice")
     about = core.holdings.under(permit.id)
+    run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
+    by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
+    beginning = _Beginning(core, permit, intent, asset, run, now, by_partition, since)
+    if since is None:
+        _ = beginning.cleared
+    else:
+        clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
     if form.partition in promoted_partitions(about, permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
-    run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
     if not may_begin(core, intent_id, run.run):
         raise Refused(
             "permit_of_another_run",
@@ -171,19 +179,13 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
             "another run has begun the work under this permit",
             hint="submit the step again: this run is given an intent of its own",
         )
-    by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
     for record in about:
         if isinstance(record.body, Start) and record.body.asset == asset:
             for partition in filter(record.body.covers, {form.partition, *form.also}):
                 by_partition[partition].append(record)
         elif isinstance(record.body, Actuation) and record.body.asset == asset:
             by_partition[record.body.partition].append(record)
-    return _Beginning(permit, intent, asset, run, now, by_partition, since)
-
-
-def _require_in_time(permit: VerifiedRecord[Permit], now: int) -> None:
-    if now >= permit.body.expires:
-        raise Refused("permit_expired", "ask again: the step starts later than its permit allows")
+    return beginning
 
 
 def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
@@ -209,10 +211,11 @@ def _ready(core: Core, form: StartForm, beginning: _Beginning, partition: str) -
     answered = beginning.since is not None and open_one is not None and open_one.header.at >= beginning.since
     if open_one is not None and (form.goes_on or answered):
         return _Ready(partition, back, open_one.body.attempt, open_one.id)
-    _require_in_time(permit, beginning.now)
+    cleared = beginning.cleared
     taken = {started.body.attempt for started in begun}
     attempts = range(1, intent.body.attempts_max + 1)
-    return _Ready(partition, back, next((each for each in attempts if each not in taken), attempts.stop))
+    attempt = next((number for number in attempts if number not in taken), attempts.stop)
+    return _Ready(partition, back, attempt, cleared)
 
 
 def _neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
@@ -227,8 +230,8 @@ def _neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> I
         before = group[-1]
         if (
             core.holdings.edition is Edition.FIRST
-            or each.begun is not None
-            or (before.begun, before.attempt) != (None, each.attempt)
+            or isinstance(each.basis, bytes)
+            or (before.basis, before.attempt) != (each.basis, each.attempt)
             or places[before.partition] + 1 != places[each.partition]
         ):
             yield group
@@ -246,9 +249,9 @@ def _begun(
         Refused: `attempts_used`.
     """
     first, *others = group
-    if first.begun is not None:
-        return [StartAnswer(first.begun.hex(), first.attempt, first.put_back)]
-    permit, intent = beginning.permit, beginning.intent
+    if isinstance(first.basis, bytes):
+        return [StartAnswer(first.basis.hex(), first.attempt, first.put_back)]
+    ((_, intent, permit),) = first.basis.request.permits
     for attempt in range(first.attempt, intent.body.attempts_max + 1):
         body = Start(
             salt=NO_SALT,

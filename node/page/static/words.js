@@ -28,7 +28,7 @@ const STANDINGS = new Map([
   ["permitted", "The organizations have allowed it."],
   ["refused", "The organizations have refused it."],
   ["seen", "Your node knows no decision yet."],
-  ["stopped", "The organizations have allowed it, but it cannot begin: an approval or another record that it relied on no longer counts."],
+  ["stopped", "The organizations have allowed it, but it cannot begin: the rules have changed, or an approval or another record that it relied on no longer counts."],
   ["unasked", "Something is missing, so nobody can be asked yet."],
   ["withdrawn", "The organization that asked has taken the request back."],
 ]);

@@ -58,6 +58,12 @@ class BucketExchange:
     def where(self, name: str) -> str:
         return f"{self.address}/{name}"
 
+    def require_reachable(self, name: str) -> None:
+        # A writer that may not read has still got an answer.
+        with self._translated(f"{self.where(name)} cannot be written"), contextlib.suppress(PermissionError):
+            files, root = self._opened()
+            _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
+
     def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
         digest = digest_in(sidecar)
         if digest is None:

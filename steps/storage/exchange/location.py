@@ -59,6 +59,10 @@ class Exchange(Protocol):
         """The place of a copy, for people."""
         ...
 
+    def require_reachable(self, name: str) -> None:
+        """Look whether a copy could be written now, and write nothing. Raises: FileError: it could not."""
+        ...
+
     def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
         """Replace a copy and its sidecar. Readers get the old version or the new one.
 
@@ -163,6 +167,14 @@ class FolderExchange:
     def has(self, name: str) -> bool:
         """Whether there is a copy, with or without a sidecar."""
         return (self.root / name).exists()
+
+    def require_reachable(self, name: str) -> None:
+        path = (self.root / name).absolute()
+        nearest = next(folder for folder in path.parents if os.path.lexists(folder))
+        if not os.path.isdir(nearest) or not os.access(nearest, os.W_OK | os.X_OK):  # noqa: PTH112  # `Path` may raise
+            raise FileError(
+                f"{path} cannot be written: {nearest} is not a folder that this user may write to"
+            )
 
     def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
         place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)

@@ -33,7 +33,7 @@ from comity.node.client import (
     ReleaseForm,
     TermForm,
 )
-from comity.node.client.governance_forms import KeptResults, OldVersion
+from comity.node.client.governance_forms import KeptResults, OldVersion, copy_codes
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar, salt_in, with_salt
@@ -138,18 +138,17 @@ class PartnerCopies:
         # A file is copied from its place only while it has this sidecar.
         is_sealed = data is None and sealed_at(self.own) is not None
         for member, exchange in self.shared.locations.items():
-            beside, lacking = self._released(client, actuation, member, sealed=is_sealed, old=old)
-            if lacking:
-                refused += lacking
-                continue
-            given = given or self._tell_published(client, actuation, exchange)
+            # The node is asked under the lock, because another copy may hold it for long.
             with in_turn(self.own, sidecar, data) as content:
-                if content is not None:
-                    self._write(
-                        exchange,
-                        content,
-                        with_salt(beside or sidecar, b"" if is_sealed else salt_in(sidecar)),
-                    )
+                if content is None:
+                    continue
+                self._require_reachable(client, actuation, member)
+                beside, lacking = self._released(client, actuation, member, sealed=is_sealed, old=old)
+                refused += lacking
+                if not lacking:
+                    given = given or self._tell_published(client, actuation, exchange)
+                    salt = b"" if is_sealed else salt_in(sidecar)
+                    self._write(exchange, content, with_salt(beside or sidecar, salt))
                     self._note_result(member, actuation)
         self._note(b"" if refused else None if local else _digest(sidecar))
         try:
@@ -182,6 +181,7 @@ class PartnerCopies:
                     gone = f"the approved version {actuation[:16]} is not kept here any more: make the asset again"
                     lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
                     if file is not None:
+                        self._require_reachable(client, actuation, member)
                         sidecar, lacking = self._released(
                             client, actuation, member, sealed=isinstance(file, SealedFile)
                         )
@@ -242,11 +242,23 @@ class PartnerCopies:
     def _folder(self) -> AssetFolder:
         return AssetFolder(self.own.parent, shared=False, group=self.group)
 
+    def _require_reachable(self, client: NodeClient, actuation: str, member: str) -> None:
+        """Fail before the node records a copy that cannot be made. A copy that is refused needs no location."""
+        try:
+            self.shared.locations[member].require_reachable(self.name)
+        except FileError as exc:
+            if _answer(client, ReleaseForm(actuation, member)).allowed:
+                raise self._failed(exc) from exc
+
     def _write(self, exchange: Exchange, content: bytes | Written, sidecar: bytes) -> None:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
-            raise CopyFailedError(f"{exc}; the next run that writes or reads it tries again") from exc
+            raise self._failed(exc) from exc
+
+    def _failed(self, error: FileError) -> CopyFailedError:
+        self.note_due()
+        return CopyFailedError(f"{error}; the next run that writes or reads it tries again")
 
     def are_due(self, sidecar: bytes, *, recovered: bool) -> bool:
         """Whether partners have another version than the own one, or were to get their first copy.
@@ -345,5 +357,5 @@ def tell_not_copied(
     reasons = "; ".join(cause.message or cause.code for cause in causes)
     message = f"{form.assets[0]} is materialized, and some or all partners get no copy of it: {reasons}"
     with contextlib.suppress(NodeError):
-        client.refused(replace(form, message=message, codes=sorted({cause.code for cause in causes})))
+        client.refused(replace(form, message=message, codes=copy_codes(causes)))
     return message, causes

@@ -250,7 +250,9 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
     world.tell(institute.verified(previous, outcome="failed"))
     version = institute.holdings.get(previous)
     assert version is not None
-    answer = take_back(institute.holdings, institute.node, version, START + 9, is_newest=True)
+    answer = take_back(
+        institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
+    )
     assert answer is not None
     assert answer.header.outcome == outcome
 
@@ -277,7 +279,9 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
     for made in previous.values():
         version = institute.holdings.get(made)
         assert version is not None
-        answer = take_back(institute.holdings, institute.node, version, START + 9, is_newest=True)
+        answer = take_back(
+            institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
+        )
         outcomes.append(answer.header.outcome if answer is not None else None)
     assert outcomes == ["rolled_back", "quarantined"]
 

@@ -134,11 +134,10 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
         await south.service.call(lambda: south.core.admit([r for r in records if r.id != made[1].id]))
         one = south.core.holdings.get(made[0].id)
         assert one is not None
-        assert versions.lineage_problem(south.core, one) is None
+        assert versions.findings_against(south.core, one) == []
         await north.service.call(lambda: north.core.admit(records))
         await until(lambda: all(proofs(node) for node in nodes.values()))
-        problem = versions.lineage_problem(south.core, one)
-        assert problem is not None
+        (problem,) = versions.findings_against(south.core, one)
         assert problem.cause.parameters["reason"] == "slot_twice"
         # All that hold both may say so; nobody says so twice.
         assert len({(r.member, r.header.subject) for r in proofs(south)}) == len(proofs(south))

@@ -66,6 +66,7 @@ def test_causes_defer_where_the_judgement_defers() -> None:
         "owner_departed",
         "owner_silent",
         "voted_twice",
+        "voucher_held",
         "voucher_votes_missing",
     }
     assert deferring <= said

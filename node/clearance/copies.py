@@ -1,0 +1,153 @@
+"""The answer of the table about a copy, as stores, commands and the page show it: its causes, and a result's state.
+
+The records say all of it, so the state of a result is the same after a restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Literal
+
+from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.attestation.machines.releasing import Lacking, recipients_waited_for
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.request import Remedy, Request, Unmet
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.facts.assets import named_here
+from comity.node.facts.results import (
+    WAITING_MAX,
+    Made,
+    is_copied,
+    last_copied,
+    merged,
+    own_slots,
+    versions_in,
+)
+from comity.node.messages.copy_causes import OUT_OF_DATE_WORDS, copy_ended
+from comity.node.store.rows import Head
+
+
+def copy_request(
+    core: Core, made: Made, receiver: str, *, in_clear: bool = False
+) -> Request[Literal["copy"]]:
+    return Request("copy", core, [(core, made)], receiver=receiver, in_clear=in_clear)
+
+
+def _ending(unmet: Sequence[Unmet]) -> Unmet | None:
+    """The condition for which a version will never be copied. A decline comes first."""
+    endings = (one for one in unmet if one.remedy is Remedy.NEW_VERSION)
+    return min(endings, key=lambda one: one.cause.code != "copy_declined", default=None)
+
+
+def reason_of(unmet: Unmet) -> str:
+    """An unmet condition, in words about the version."""
+    if unmet.cause.code == OUT_OF_DATE:
+        return OUT_OF_DATE_WORDS
+    if unmet.remedy is not Remedy.NEW_VERSION or unmet.cause.code.startswith("copy_"):
+        return unmet.cause.message
+    return f"it was found wrong ({unmet.cause.in_words()})"
+
+
+def _state_after(ending: Unmet) -> Literal["declined", "outdated"]:
+    return "declined" if ending.cause.code == "copy_declined" else "outdated"
+
+
+def copy_causes(request: Request[Literal["copy"]], unmet: Sequence[Unmet]) -> list[TermForm]:
+    """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
+    ((_, made),) = request.versions
+    if (ending := _ending(unmet)) is not None:
+        state, reason = _state_after(ending), reason_of(ending)
+        return [copy_ended(made.body, request.receiver, state, reason, is_result=bool(request.results))]
+    first = (one for one in unmet if one.remedy is unmet[0].remedy)
+    causes = (
+        replace(one.cause, message=f"{one.cause.message}; {one.hint}") if one.hint else one.cause
+        for one in first
+    )
+    return list({cause.message: cause for cause in causes}.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The copy of one version for one member, or for `EVERYBODY`.
+
+    Attributes:
+        lacks: the approvals and agreements that it lacks in the coalition that was asked.
+        causes: why it is not cleared, in any coalition.
+        reason: why it is declined or outdated.
+        last_approved: the newest version of the partition that was copied to this recipient.
+    """
+
+    made: Made
+    to: str
+    state: Literal["waiting", "approved", "copied", "declined", "outdated"]
+    lacks: Lacking
+    causes: Sequence[TermForm] = ()
+    reason: str = ""
+    last_approved: Made | None = None
+
+
+def all_results(core: Core) -> Iterator[Result]:
+    """The results of all partitions of own assets."""
+    for head in own_slots(core):
+        yield from results_in(core, head)
+
+
+def results_in(core: Core, head: Head) -> Iterator[Result]:
+    """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
+    lasts: dict[str, Made | None] = {}
+    for made in islice(versions_in(core, head), WAITING_MAX):
+        for to in recipients_waited_for(core.holdings, made):
+            if to not in lasts and (last := lasts.setdefault(to, last_copied(core, made, to))) is not None:
+                yield Result(last, to, "copied", Lacking(), last_approved=last)
+            if (last := lasts[to]) is None or last.body.generation < made.body.generation:
+                yield _uncopied(core, made, to, last)
+        if lasts and all(last and last.body.generation >= made.body.generation for last in lasts.values()):
+            return
+
+
+def results_of(core: Core, made: Made) -> list[Result]:
+    """The result for each recipient of an own version.
+
+    Raises:
+        Refused: `not_found`: the version is not a result of this organization.
+    """
+    recipients = recipients_waited_for(core.holdings, made) if made.member == core.identity.member else []
+    if not recipients:
+        text = f"version {made.body.generation} of {named_here(core, made.body.asset)} never waited for an approval"
+        raise Refused("not_found", text, 404, "`comity release list` names the results that wait")
+    return [result_of(core, made, to) for to in recipients]
+
+
+def result_of(core: Core, made: Made, to: str) -> Result:
+    last = last_copied(core, made, to)
+    if is_copied(core, made, to):
+        return Result(made, to, "copied", Lacking(), last_approved=last)
+    return _uncopied(core, made, to, last)
+
+
+def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
+    request = copy_request(core, made, to)
+    unmet = list(unmet_by(request))
+    lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
+    causes = copy_causes(request, unmet)
+    if (ending := _ending(unmet)) is not None:
+        return Result(made, to, _state_after(ending), lacks, causes, reason_of(ending), last)
+    return Result(made, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
+
+
+def look_request(core: Core, made: Made) -> Request[Literal["look"]]:
+    """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
+    requests = [
+        Request("look", core, [(core, made)], receiver=result.to) for result in results_of(core, made)
+    ]
+    return min(requests, key=lambda request: any(unmet_by(request)))
+
+
+def why_no_look(core: Core, made: Made) -> str:
+    """The reason why nobody may see the rows of a result now; empty if an approver may."""
+    unmet = next(unmet_by(look_request(core, made)), None)
+    return "" if unmet is None else reason_of(unmet)

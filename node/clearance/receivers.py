@@ -1,0 +1,143 @@
+"""The conditions about the partner that gets a version, and about results.
+
+Spec: docs/spec/policy.md section 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from comity.attestation.machines.releasing import COPY_DECLINED, Lacking, answers, lacking, released
+from comity.node.clearance.request import Lack, Request, Unmet, Use
+from comity.node.client.forms import TermForm
+from comity.node.core.core import Core
+from comity.node.core.vouching import owners_withdrawn
+from comity.node.facts.assets import governance_in
+from comity.node.facts.entitlements import credential_of
+from comity.node.facts.results import Made, sharing, why_outdated, why_replaced
+from comity.node.facts.unconfirmed import approvers_waiting
+from comity.node.facts.versions import with_twins
+from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
+from comity.node.messages.escaping import named
+
+
+def receiver_is_member(request: Request[Use]) -> Iterator[Unmet]:
+    """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed."""
+    for core, made in request.versions:
+        asset, shared = made.body.asset, sharing(core, made, request.receiver)
+        if len(shared) != 1:
+            yield Unmet(not_shared(asset, request.receiver, [one.name for one, _ in shared]), None, asset)
+        for holder, _ in core.coalitions.versions_in(
+            (made.member, asset, made.body.partition, made.body.generation)
+        ):
+            if core.coalitions.has_dismissed(holder):
+                text = (
+                    f"the coalition {holder.name} has decided on {asset}, and has dismissed this organization"
+                )
+                leave = f"comity coalition leave --at-once --coalition {holder.coalition.hex()[:16]}"
+                yield Unmet(
+                    TermForm("member_left", message=text), None, asset, f"to go on without its rules: {leave}"
+                )
+
+
+def _lacked(request: Request[Use], part: Callable[[Lacking], Lacking]) -> Iterator[Unmet]:
+    """The causes for one part of what a version lacks."""
+    for core, made, reader, lacks in request.lacks:
+        for cause in copy_lacks(made.body, reader, part(lacks), _name_for(request, core, made)):
+            yield Unmet(cause, core, made.body.asset)
+
+
+def _name_for(request: Request[Use], core: Core, made: Made) -> str:
+    """The coalition's name for a command, unless only the receiver's coalition has releases."""
+    shared = [one for one, _ in sharing(core, made, request.receiver)]
+    others = (holder for holder, _ in with_twins(core, made) if holder not in shared)
+    is_named = any(bundle.policy.releases for holder in others for bundle in holder.policies)
+    return core.name if is_named else ""
+
+
+def a_release_covers_it(request: Request[Use]) -> Iterator[Unmet]:
+    return _lacked(request, lambda lacks: Lacking(withheld=lacks.withheld))
+
+
+def asset_is_approved(request: Request[Use]) -> Iterator[Unmet]:
+    """The approvals that cover all versions of an asset are in force."""
+
+    def of_asset(lacks: Lacking) -> Lacking:
+        return Lacking(approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version))
+
+    yield from _lacked(request, of_asset)
+    for core, made, _, lacks in request.lacks:
+        for cause in approvers_waiting(core, lacks.approvals):
+            yield Unmet(cause, None, made.body.asset)
+
+
+def owners_agree(request: Request[Use]) -> Iterator[Unmet]:
+    return _lacked(request, lambda lacks: Lacking(owners=lacks.owners))
+
+
+def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[Unmet]:
+    """The owners behind a crossing into the receiver's coalition still agree to it."""
+    for version in request.versions:
+        for core, made in sharing(*version, request.receiver):
+            for owner in owners_withdrawn(core, made, request.receiver):
+                # The owner may be a member of another coalition only, so a partner is not told.
+                yield Unmet(crossing_ended(made.body, request.receiver, owner), None, made.body.asset)
+
+
+# Results
+
+
+def _of_version(lacks: Lacking) -> Lacking:
+    unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
+    return Lacking(approvals=unapproved, each_version=lacks.each_version)
+
+
+def result_is_approved(request: Request[Use]) -> Iterator[Unmet]:
+    return _lacked(request, _of_version)
+
+
+def result_is_not_declined(request: Request[Use]) -> Iterator[Unmet]:
+    for core, made, reader, lacks in request.lacks if request.results else ():
+        for answer, classes in answers(core.holdings, governance_in(core), made, reader, core.clock.now()):
+            if answer.body.claim != COPY_DECLINED:
+                continue
+            if set(classes).isdisjoint(lacks.each_version):
+                continue
+            person = getattr(credential_of(core, answer), "subject", "")
+            text = f"{person} has declined it: {named(str(answer.body.parameters.get('reason', '')))}"
+            yield Unmet(TermForm("copy_declined", message=text), core, made.body.asset)
+
+
+def result_is_current(request: Request[Use]) -> Iterator[Unmet]:
+    """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
+    for core, made in request.results:
+        reason = why_replaced(core, made, request.receiver) or why_outdated(core, made, request.receiver)
+        if reason:
+            yield Unmet(TermForm("copy_outdated", message=reason), None, made.body.asset)
+
+
+def result_was_copied(request: Request[Use]) -> Iterator[Unmet]:
+    """The receiver got the result, under approvals that stood then and were not taken back."""
+    for core, made in request.results:
+        if not _times_copied(core, made, request.receiver):
+            text = f"this version was not copied to {request.receiver}"
+            yield Unmet(TermForm("copy_not_approved", message=text), core, made.body.asset)
+    for lack in request.lacks if request.results else ():
+        unapproved = _of_version(lack.lacking)
+        if unapproved and not _was_approved(lack):
+            for cause in copy_lacks(lack.made.body, lack.reader, unapproved):
+                yield Unmet(cause, lack.core, lack.made.body.asset)
+
+
+def _times_copied(core: Core, made: Made, receiver: str) -> list[int]:
+    copies = (
+        holder.holdings.get(released(holder.holdings, twin, receiver))
+        for holder, twin in with_twins(core, made)
+    )
+    return [copy.header.at for copy in copies if copy is not None]
+
+
+def _was_approved(lack: Lack) -> bool:
+    core, made, reader, _ = lack
+    times = _times_copied(core, made, reader)
+    return any(not _of_version(lacking(core.holdings, governance_in(core), made, reader, at)) for at in times)

@@ -1,0 +1,131 @@
+"""A request for clearance, and a condition that it does not meet."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
+
+from comity.attestation.authority.findings import Finding
+from comity.attestation.machines.releasing import Lacking
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.crossed import together
+from comity.node.facts.results import Made, is_result, lacking_for, merged
+from comity.node.facts.versions import findings_against, with_twins
+from comity.protocol.execution import Intent, Permit
+from comity.protocol.verified import VerifiedRecord
+
+Use: TypeAlias = Literal[
+    "read", "check", "copy", "own_key", "partner_key", "values",
+    "look", "extract", "voucher", "rollback", "start", "finish",
+]  # fmt: skip
+U_co = TypeVar("U_co", bound=Use, covariant=True)
+HeldVersion: TypeAlias = tuple[Core, Made]
+"""The record of a version, with its coalition."""
+
+
+class HeldPermit(NamedTuple):
+    core: Core
+    intent: VerifiedRecord[Intent]
+    permit: VerifiedRecord[Permit]
+
+
+def permits_of(core: Core, intent: bytes) -> list[HeldPermit]:
+    """The permits of an own step, in all of its coalitions."""
+    pursuits = ((holder, holder.requester.pursuit(own)) for holder, own in together(core, intent))
+    return [
+        HeldPermit(holder, pursuit.intent, pursuit.standing_permit)
+        for holder, pursuit in pursuits
+        if pursuit is not None and pursuit.standing_permit is not None
+    ]
+
+
+class Remedy(enum.Enum):
+    """How an unmet condition can come to be met."""
+
+    OPERATOR = enum.auto()
+    AGREEMENT = enum.auto()
+    NEW_VERSION = enum.auto()
+    NEW_DECISION = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Unmet:
+    """A condition that a request does not meet.
+
+    Attributes:
+        core: the coalition whose records are the cause; None if the cause lies with the node.
+        asset: the asset of the version, if the condition is about one.
+        remedy: the table adds it.
+    """
+
+    cause: TermForm
+    core: Core | None = None
+    asset: str = ""
+    hint: str = ""
+    status: int = 409
+    remedy: Remedy = Remedy.OPERATOR
+
+    @classmethod
+    def of(cls, refusal: Refused, asset: str = "") -> Unmet:
+        return cls(TermForm(refusal.code, message=refusal.message), None, asset, refusal.hint, refusal.status)
+
+
+class Lack(NamedTuple):
+    """The releases and agreements that one record of a version lacks for one reader."""
+
+    core: Core
+    made: Made
+    reader: str
+    lacking: Lacking
+
+
+@dataclass(frozen=True)
+class Request(Generic[U_co]):
+    """One use of some versions, under some permits. It remembers the facts that several conditions read.
+
+    Attributes:
+        core: the coalition in which the use is asked for.
+        receiver: the partner that gets the data, or `EVERYBODY`.
+        in_clear: the file that would be copied is not sealed.
+    """
+
+    use: U_co
+    core: Core
+    versions: Sequence[HeldVersion] = ()
+    permits: Sequence[HeldPermit] = ()
+    receiver: str = ""
+    in_clear: bool = False
+
+    @cached_property
+    def records(self) -> list[HeldVersion]:
+        """The records of the versions in all of their coalitions."""
+        twins = (twin for version in self.versions for twin in with_twins(*version))
+        return list({made.id: (core, made) for core, made in twins}.values())
+
+    @cached_property
+    def findings(self) -> list[tuple[HeldVersion, Finding]]:
+        """The reports that count against the records."""
+        return [(record, finding) for record in self.records for finding in findings_against(*record)]
+
+    @cached_property
+    def results(self) -> list[HeldVersion]:
+        """The versions that reach the receiver only with an approval of their own."""
+        return [version for version in self.versions if is_result(*version, self.receiver)]
+
+    @cached_property
+    def lacks(self) -> list[Lack]:
+        return [lack for version in self.versions for lack in self._lacks_of(version)]
+
+    def _lacks_of(self, version: HeldVersion) -> Iterator[Lack]:
+        is_one_approval = is_result(*version, self.receiver)
+        for core, made in with_twins(*version):
+            by_reader = lacking_for(core, made, self.receiver)
+            if is_one_approval:
+                # One approval of a version serves all readers of a shared location.
+                by_reader = {self.receiver: merged(by_reader.values())}
+            yield from (Lack(core, made, reader, lacking) for reader, lacking in by_reader.items())

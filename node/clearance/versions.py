@@ -1,0 +1,82 @@
+"""The conditions about the node, and about a version in each of its coalitions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.node.clearance.request import Request, Unmet, Use
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused
+from comity.node.facts.lists import require_lists_of_version
+from comity.node.facts.sealing import must_be_sealed
+from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
+from comity.node.messages.terms import cause_form
+
+_CHECK_FAILED: Final = "observation_failed"
+
+
+def node_may_sign(request: Request[Use]) -> Iterator[Unmet]:
+    """The node's disk was not set back."""
+    try:
+        request.core.require_signing()
+    except Refused as refusal:
+        yield Unmet.of(refusal)
+
+
+def coalitions_are_open(request: Request[Use]) -> Iterator[Unmet]:
+    """No coalition that may have a record of a version is damaged or out."""
+    try:
+        request.core.coalitions.require_open(made.body.asset for _, made in request.versions)
+    except Refused as refusal:
+        yield Unmet.of(refusal)
+
+
+def lineage_holds(request: Request[Use]) -> Iterator[Unmet]:
+    """A version was promoted under a permit that a stranger can verify."""
+    for (core, made), finding in certificate_problems(request.versions):
+        yield Unmet(cause_form(finding.cause), core, made.body.asset)
+
+
+def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[Unmet]:
+    for (core, made), finding in request.findings:
+        if is_meant(finding.cause.code):
+            yield Unmet(cause_form(finding.cause), core, made.body.asset)
+
+
+def is_not_out_of_date(request: Request[Use]) -> Iterator[Unmet]:
+    """No withdrawal has reached a version."""
+    return _reported(request, lambda code: code == OUT_OF_DATE)
+
+
+def is_not_invalidated(request: Request[Use]) -> Iterator[Unmet]:
+    return _reported(request, lambda code: code not in (OUT_OF_DATE, _CHECK_FAILED))
+
+
+def no_check_has_failed(request: Request[Use]) -> Iterator[Unmet]:
+    return _reported(request, lambda code: code == _CHECK_FAILED)
+
+
+def rules_withhold_no_more(request: Request[Use]) -> Iterator[Unmet]:
+    """Today's policies and owners' rules would not drop, replace or filter more of a version, or refuse it."""
+    for core, made in request.records:
+        if reason := why_stricter(core, made):
+            yield Unmet(TermForm("copy_outdated", message=reason), core, made.body.asset)
+
+
+def applied_lists_are_current(request: Request[Use]) -> Iterator[Unmet]:
+    """No list that has filtered a version is from before an unconfirmed restore, or from before audit mode."""
+    for core, made in request.versions:
+        try:
+            require_lists_of_version(core, (twin for _, twin in with_twins(core, made)), made.header.realm)
+        except Refused as refusal:
+            yield Unmet.of(refusal, made.body.asset)
+
+
+def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[Unmet]:
+    for core, made in request.versions if request.in_clear else ():
+        if must_be_sealed(core, made):
+            asset = made.body.asset
+            text = f"policy seals {asset}, and this version is in clear: run `comity key seal` on its store"
+            yield Unmet(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)

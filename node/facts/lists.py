@@ -1,0 +1,87 @@
+"""Whether the newest version of a list can be relied on.
+
+Somebody may have withdrawn after a backup, or while the list was in audit mode. Work that rests on such a list waits
+until the list is made again, or the restore is confirmed (docs/spec/crossing.md section 6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused, first_of
+from comity.node.core.core import Core
+from comity.node.core.heads import newest_heads
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.unconfirmed import waiting
+from comity.node.facts.versions import was_in_audit_mode
+from comity.node.messages.escaping import word
+from comity.protocol.execution import Actuation
+from comity.protocol.outcome import Obligation
+from comity.protocol.value_obligations import LISTS
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+
+
+def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: str) -> None:
+    """Refuse the copy of a version if a list waits that was applied to it.
+
+    Raises:
+        Refused: as `require_lists`.
+    """
+    require_lists(core, lists_named(core, applied_to(core, records)), realm)
+
+
+def applied_to(core: Core, versions: Iterable[AnyRecord]) -> list[Obligation]:
+    """The restrictions of versions, if this organization owns some of their data."""
+    states = (state for made in versions if (state := made.header.governance) is not None)
+    return [each for state in states if core.identity.member in state.owners for each in state.restrictions]
+
+
+def lists_named(core: Core, obligations: Iterable[Obligation | TermForm]) -> set[str]:
+    return {asset_id(core, str(each.parameters.get("list"))) for each in obligations if each.code in LISTS}
+
+
+def unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
+    """The lists that have been in audit mode since their newest version, by their whole ids."""
+    ids = sorted({asset_id(core, name) for name in lists})
+    return [
+        name
+        for name in ids
+        if any(was_in_audit_mode(*record) for record in newest_list(core, name, realm)[:1])
+    ]
+
+
+def newest_list(core: Core, name: str, realm: str) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
+    """The records of the newest version of a list, each with its coalition."""
+    heads = newest_heads(core.coalitions, asset_id(core, name), "", realm)
+    return [
+        (holder, made)
+        for holder, head in heads.items()
+        for made in holder.holdings.get_all([head], Actuation)
+    ]
+
+
+def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
+    """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
+
+    Raises:
+        Refused: `input_without_lineage`, `restore_unconfirmed`.
+    """
+    for asset in unrecorded(core, lists, realm)[:1]:
+        name, is_on = named_here(core, asset), core.observed().covers(asset)
+        said = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
+        first = f"run `comity observe end {word(name)}`, and " * is_on
+        raise Refused("input_without_lineage", said, 409, f"{first}materialize {name} again")
+    restore = core.restored.unconfirmed()
+    if restore is None:
+        return
+    newest = {name: newest_list(core, name, realm) for name in sorted(lists)}
+    old = [
+        named_here(core, name)
+        for name, records in newest.items()
+        if records and not any(restore.predates(made.record) for _, made in records)
+    ]
+    if old:
+        names = first_of(old)
+        doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since"
+        raise waiting(core, doubt, f"materialize {names} again")

@@ -1,0 +1,49 @@
+"""Answers a carrier that asks for this member's word in a voucher.
+
+Spec: docs/spec/recognition.md section 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from comity.attestation.machines.vouching import decline_of, word_on
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
+from comity.node.clearance.request import Request
+from comity.node.core.core import Core
+from comity.protocol.execution import Actuation
+from comity.protocol.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.vouchers import ToVouch, VoucherStatement
+
+
+def voucher_request(core: Core, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
+    """The request to vouch for the versions of some crossings from a coalition."""
+    versions = core.holdings.get_all(
+        (version for crossing in crossings for version in crossing.versions), Actuation
+    )
+    return Request("voucher", core, [(core, made) for made in versions])
+
+
+def for_carrier(core: Core, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
+    """The member's word, or why it gives none. The carrier learns no reason from another coalition."""
+    decline = decline_of(core.holdings, request.statement, request.crossings, core.clock.now())
+    if decline is not None:
+        return decline
+    try:
+        return _word(clear(voucher_request(core, request.crossings)), request.statement)
+    except NotCleared as refusal:
+        if refusal.code == "store_set_back":
+            return DeclineFrame(refusal.code)
+        return DeclineFrame("not_vouched", "its node holds these data back")
+
+
+def _word(cleared: Cleared[Literal["voucher"]], statement: VoucherStatement) -> RecordsFrame | DeclineFrame:
+    """The observation is stored, so the log shows what this organization has vouched for."""
+    core = cleared.request.core
+    certificate = core.holdings.get(core.identity.author.authority)
+    if certificate is None:
+        return DeclineFrame("starting")
+    word = word_on(core.identity.author, statement, len(cleared.request.versions), core.clock.now())
+    core.publish([word], ())
+    return RecordsFrame((word.encoded(), certificate.record.encoded()))

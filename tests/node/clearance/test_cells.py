@@ -1,0 +1,339 @@
+"""Walks every cell of the table of clearance with whole nodes: makes a condition false, and tries all uses.
+
+The answers are written by hand. One deployment serves all rows, so each scene puts right what it has done.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from typing import get_args
+
+import msgspec
+import pytest
+
+from cleared_clinic import HOME_RULES, ClearedClinic, at_home
+from comity.attestation.authority.authoring import NO_SALT
+from comity.node.clearance.request import Use
+from comity.node.clearance.table import TABLE
+from comity.node.client.forms import CheckForm, VerificationForm
+from comity.node.home.home import Home
+from comity.protocol.sealing import recipient_statement
+from older_stores import sql
+from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, restore, studies
+
+pytestmark = pytest.mark.xdist_group("cells")
+
+# `+`: the other side receives it. The last two columns are `copy` and `partner_key` for a result.
+CELLS = """
+                            read check copy own_key partner_key values look extract voucher rollback start finish result_copy result_key
+all_are_met                 +    +     +    +       +           +      +    +       +       +        +     +      +           +
+is_not_invalidated          -    -     -    -       -           -      -    -       -       -        -     -      -           -
+no_check_has_failed         -    +     -    -       -           -      -    -       -       -        -     -      -           -
+is_not_out_of_date          -    -     -    -       -           -      -    -       -       -        -     -      -           -
+rules_withhold_no_more      +    +     -    +       -           +      -    -       +       -        +     +      -           -
+applied_lists_are_current   +    +     -    +       -           -      -    -       -       +        +     +      -           -
+named_lists_are_current     +    +     -    +       -           -      -    -       -       +        +     +      -           -
+is_sealed_if_it_must_be     +    +     -    +       +           +      +    +       +       +        +     +      -           +
+result_is_not_declined      +    +     +    +       +           +      +    +       +       +        +     +      -           -
+result_is_current           +    +     +    +       +           +      -    -       +       +        +     +      -           +
+result_was_copied           +    +     +    +       +           +      +    +       +       +        +     +      +           -
+result_is_approved          +    +     +    +       +           +      +    +       +       +        +     +      -           +
+a_release_covers_it         +    +     -    +       -           +      -    -       +       +        +     +      -           -
+asset_is_approved           +    +     -    +       -           +      +    +       +       +        +     +      +           +
+owners_agree                +    +     -    +       -           +      +    +       +       +        +     +      -           -
+no_crossing_is_withdrawn    +    +     -    +       -           +      +    +       +       +        +     +      +           +
+receiver_is_member          +    +     -    +       -           +      +    -       +       +        +     +      -           -
+node_may_sign               +    -     -    -       -           -      -    -       -       -        -     -      -           -
+permit_has_its_certificate  +    +     +    +       -           +      +    +       +       +        +     +      +           -
+permit_is_of_this_epoch     +    +     +    -       -           -      -    -       +       +        -     +      -           -
+quorum_stands               +    +     +    -       -           -      +    -       +       +        -     +      +           -
+owners_have_the_same_rules  +    +     +    -       -           -      -    -       +       +        -     +      -           -
+nothing_is_adverse          +    +     +    -       -           -      +    -       +       +        -     -      +           -
+permit_is_not_expired       +    +     +    -       -           +      +    -       +       +        -     +      +           -
+work_may_go_on              +    +     +    -       -           -      +    -       +       +        -     +      +           -
+coalitions_are_open         -    -     -    -       -           -      -    -       -       -        -     -      -           -
+lineage_holds               -    -     -    -       -           +      -    -       -       -        +     +      -           -
+a_restore_is_not_confirmed  +    +     -    +       -           -      -    -       -       +        +     +      -           -
+"""  # noqa: E501
+COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
+EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
+# A look comes before the result's copy, and requests that have the members asked again come after the others.
+ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
+QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_current")
+
+
+@pytest.fixture(scope="module")
+def clinic():
+    with pytest.MonkeyPatch.context() as patch, studies(expected=("coalition_out",)) as here:
+        patch.setattr("comity.node.upkeep.FOLLOW_EVERY_S", 0.5)
+        running = ClearedClinic(here).found(patch)
+        running.patch = patch
+        yield running
+
+
+def test_each_condition_and_each_use_has_its_cells():
+    assert {row.condition.__name__ for row in TABLE} <= EXPECTED.keys()
+    assert set(get_args(Use)) <= set(COLUMNS)
+    assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
+
+
+@pytest.mark.parametrize(
+    "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in EXPECTED]
+)
+def test_the_other_side_receives_only_what_is_cleared(clinic, scene):
+    clinic.prepare()
+    with contextmanager(globals()[scene])(clinic):
+        received = {use: "-+"[clinic.tries(use)] for use in ORDER}
+    wrong = {
+        use: clinic.refusals.get(use, sign) for use, sign in received.items() if sign != EXPECTED[scene][use]
+    }
+    assert not wrong
+
+
+def all_are_met(_):
+    yield
+
+
+# The version
+
+
+def is_not_invalidated(clinic):
+    """Only the records at home are invalidated."""
+    for version in (*map(clinic.at_home_id, clinic.versions.subjects[:3]), clinic.versions.earlier):
+        clinic.north.reader("home").verify_version(VerificationForm(version, "failed"))
+    yield
+
+
+def no_check_has_failed(clinic):
+    for asset, version in zip(
+        ("regional", "result", "result", "spare"), clinic.versions.subjects, strict=True
+    ):
+        clinic.north.bridge.check(CheckForm(asset, version, "has_rows", passed=False))
+    yield
+
+
+def is_not_out_of_date(clinic):
+    clinic.withdraw("p9")
+    eventually(lambda: "spare" in str(clinic.north.bridge.out_of_date("store")))
+    yield
+    clinic.withdraw()
+
+
+def _under_other_rules(clinic, text, rules):
+    """The partner's permits are of the alliance, and stay in force. The clinic's own steps ask again."""
+    clinic.change("home", [clinic.north], text, rules)
+    clinic.ask_for_permits()
+    yield
+    clinic.change("home", [clinic.north], at_home(), HOME_RULES)
+
+
+def rules_withhold_no_more(clinic):
+    masked = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
+    rules = HOME_RULES + "".join(on(asset, masked) for asset in ("regional", "result", "spare"))
+    yield from _under_other_rules(clinic, at_home(), rules)
+
+
+def applied_lists_are_current(clinic):
+    clinic.north.comity("observe", "start", "people")
+    yield
+    clinic.north.comity("observe", "end", "people")
+    clinic.withdraw()
+
+
+named_lists_are_current = applied_lists_are_current
+
+
+def is_sealed_if_it_must_be(clinic):
+    clinic.north.comity("key", "unseal", clinic.store.base)
+    yield
+
+
+def lineage_holds(clinic):
+    """The stores have lost the starts of the versions."""
+    north = clinic.north
+    north.stop()
+    for home in Home(north.home).coalitions():
+        newest = (
+            "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
+        )
+        sql(home.store, f"DELETE FROM records WHERE id IN ({newest})", NORTH)
+    clinic.restart()
+    yield
+
+
+# Results
+
+
+def result_is_not_declined(clinic):
+    for version in (clinic.versions.copied_result, clinic.versions.waiting_result):
+        clinic.decline(version)
+    yield
+
+
+def result_is_current(clinic):
+    """The list has other content, and excludes nobody else."""
+    clinic.withdraw("nobody")
+    yield
+    clinic.withdraw()
+
+
+def result_was_copied(clinic):
+    clinic.as_officer("withdraw", clinic.approvals[0])
+    yield
+
+
+def result_is_approved(clinic):
+    clinic.as_officer("withdraw", clinic.approvals[1])
+    yield
+
+
+# The receiver
+
+
+def a_release_covers_it(clinic):
+    yield from _under_other_rules(clinic, at_home(to=SOUTH), HOME_RULES)
+
+
+def asset_is_approved(clinic):
+    clinic.as_officer("withdraw", clinic.approval)
+    clinic.approval = None
+    yield
+
+
+def owners_agree(clinic):
+    for agreement in clinic.agreements.values():
+        clinic.knows(clinic.south.comity("release", "withdraw", agreement)["record"])
+    clinic.agreements.clear()
+    yield
+
+
+def no_crossing_is_withdrawn(clinic):
+    """The results still go, because the institute has a copy of their input."""
+    clinic.knows(clinic.south.comity("transition", "withdraw", clinic.crossing)["record"])
+    yield
+    clinic.agree_to_crossing()
+
+
+def receiver_is_member(clinic):
+    clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
+    yield
+    for home in Home(clinic.north.home).coalitions():
+        home.left.unlink(missing_ok=True)
+
+
+# The node
+
+
+def node_may_sign(clinic):
+    """As after a start on a disk that a witness has shown to be set back."""
+    cores = [service.core for (member, _), service in clinic.services.items() if member == NORTH]
+    for core in cores:
+        core.was_set_back = True
+    yield
+    for core in cores:
+        core.was_set_back = False
+
+
+def coalitions_are_open(clinic):
+    file = clinic.home.coalition
+    sound = file.read_bytes()
+    clinic.north.stop()
+    file.write_bytes(sound[:200])
+    clinic.restart()
+    yield
+    clinic.north.stop()
+    file.write_bytes(sound)
+    clinic.restart()
+
+
+def a_restore_is_not_confirmed(clinic):
+    """The list is from before the restore, and so are the credentials of the officer and the agent."""
+    data = clinic.store.base.rename(clinic.here.place / "data")
+    restore(clinic.here, clinic.north, backup(clinic.north))
+    data.rename(clinic.store.base)
+    clinic.meet()
+    yield
+    clinic.north.comity("node", "restore", "--confirm")
+
+
+# The permit
+
+
+def permit_has_its_certificate(clinic):
+    """The institute signs permits with its own vote alone."""
+
+    def forged(core, frame):
+        permit, author = core.holdings.get(frame.permit), core.identity.author
+        own = tuple(vote for vote in permit.body.votes if core.holdings.get(vote).member == INSTITUTE)
+        body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
+        record = author.write("permit", body, permit.header.at, subject=permit.header.subject)
+        signature = author.signer.sign(recipient_statement(frame.recipient, record.id))
+        records = (*frame.records, record.encoded())
+        return msgspec.structs.replace(frame, permit=record.id, signature=signature, records=records)
+
+    for asset, frame in clinic.frames.items():
+        clinic.frames[asset] = clinic.in_core(
+            INSTITUTE, "alliance", lambda core, frame=frame: forged(core, frame)
+        )
+    yield
+
+
+def permit_is_of_this_epoch(clinic):
+    clinic.next_epoch()
+    yield
+
+
+def quorum_stands(clinic):
+    def second_vote(core):
+        permit = core.holdings.get(clinic.frames["regional"].permit)
+        (vote,) = (one for one in map(core.holdings.get, permit.body.votes) if one.member == INSTITUTE)
+        body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
+        return core.identity.author.write("vote", body, vote.body.t, subject=vote.header.subject)
+
+    vote = clinic.in_core(INSTITUTE, "alliance", second_vote)
+    clinic.in_core(NORTH, "alliance", lambda core: core.admit([vote]))
+    yield
+    clinic.next_epoch()
+
+
+def owners_have_the_same_rules(clinic):
+    clinic.north.comity("owner-policy", "publish", "--consent", "*=live", "--coalition", "alliance")
+    yield
+
+
+def nothing_is_adverse(clinic):
+    members = (clinic.north, clinic.institute)
+    for member in members:
+        credentials = member.reader("alliance").credentials()
+        for row in credentials:
+            if row["member"] == member.name and row["state"] == "in force":
+                revoked = member.comity("credential", "revoke", row["credential"], "--coalition", "alliance")
+    clinic.knows(revoked["record"], "alliance")
+    yield
+    automation = (
+        "--kind",
+        "automation",
+        "--node-key",
+        "--subject",
+        "automation/dagster",
+        "--class",
+        "data-steward",
+    )
+    for member in members:
+        member.comity("credential", "issue", *automation, "--coalition", "alliance")
+    clinic.agent.issue("--read", "regional", "--coalition", "alliance")
+
+
+def work_may_go_on(clinic):
+    """All clocks jump past the end of the permits."""
+    seconds, nanoseconds, ahead = time.time, time.time_ns, clinic.begun.expires - int(time.time()) + 30
+    clinic.patch.setattr(time, "time", lambda: seconds() + ahead)
+    clinic.patch.setattr(time, "time_ns", lambda: nanoseconds() + ahead * 10**9)
+    yield
+
+
+def permit_is_not_expired(clinic):
+    """The same, and the list is asked for by work that has begun."""
+    clinic.values_under = clinic.begun
+    yield from work_may_go_on(clinic)

@@ -1,0 +1,196 @@
+"""Copies that are made later than their version, and the answers that people get about them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import get_args
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import Holder
+from comity.node.clearance.clearing import Cleared, clear
+from comity.node.clearance.request import Request, Use
+from comity.node.clearance.table import TABLE
+from comity.node.client import NodeError, StartForm
+from comity.node.client.forms import VerificationForm
+from comity.node.core.worker import Worker
+from comity.protocol.errors import LocalProtocolError
+from nodes import still
+from scripted import _CODE, make
+from sealed_study import RELEASED, Study
+from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
+from world import FOUR, World
+
+CLASSES = {"*/released": "released", "*/**": "open"}
+OPEN = policy(CLASSES)
+PLACES = 'released\ncolumn_classes = { place = ["ward"] }'
+
+
+def obliges(obligation):
+    return on("released", f'@mode("restrict") @reason("stricter") @obliges("{obligation}")')
+
+
+def releases(data_class, more=""):
+    return f'[[releases]]\ndata_class = "{data_class}"\nrecipients = ["*"]\n{more}\n'
+
+
+NO_PLACES = """@id("no-places") @mode("restrict") @reason("place")
+forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "place" };"""
+COUNTS = obliges("min_count(column=days, least=3)")
+CHANGES = {
+    "a dropped column": (policy(CLASSES | {"*/released": PLACES}), COUNTS + NO_PLACES, "columns: ward"),
+    "a list of columns": (
+        policy(CLASSES | {"*/released": 'released\ncolumns = { days = "plain" }'}),
+        COUNTS,
+        "ward",
+    ),
+    "a mask": (OPEN, COUNTS + obliges("fixed(columns=ward)"), "now ask to"),
+    "a larger threshold": (OPEN, obliges("min_count(column=days, least=5)"), "now ask to"),
+    "a refusal": (OPEN, COUNTS + on("released", REFUSED), "now refuse it"),
+    "another class": (
+        policy(CLASSES | {"*/released": "secret"}, more=releases("released")),
+        COUNTS,
+        "class secret",
+    ),
+    "a smaller threshold": (OPEN, obliges("min_count(column=days, least=2)"), ""),
+    "a mask of another column": (OPEN, COUNTS + obliges("fixed(columns=email)"), ""),
+    "the same rules": (policy(CLASSES, ("study", "care")), COUNTS, ""),
+}
+
+
+@pytest.fixture(scope="module")
+def study():
+    with studies() as here:
+        running = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        here.found("study", [running.north, running.institute], OPEN, COUNTS)
+        yield running
+
+
+def change(study, text, rules):
+    before = study.north.reader().status()["epoch"]
+    study.here.change("study", [study.north, study.institute], text, rules)
+    for member in (study.north, study.institute):
+        eventually(lambda member=member: member.reader().status()["epoch"] != before)
+
+
+def written_during_an_outage(study, folder):
+    """Returns the options of later steps, whose exchange is back."""
+    options = study.of(study.north, exchange=folder)
+    folder.touch()
+    with pytest.raises(comity.WriteRefused, match="partners do not get it yet"):
+        make("released", pd.DataFrame({"ward": ["north", "south"], "days": [3, 8]}), **options)
+    folder.unlink()
+    return options
+
+
+def count(options):
+    with comity.step(
+        inputs=["released"], outputs=[comity.Asset("count", columns=["n"])], **options, **_CODE
+    ) as step:
+        step.write("count", pd.DataFrame({"n": [len(step.read("released"))]}))
+
+
+@pytest.mark.xdist_group("late copies")
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_step_retries_a_copy_unless_the_rules_would_withhold_more(study, tmp_path, name):
+    text, rules, reason = CHANGES[name]
+    options = written_during_an_outage(study, tmp_path / "exchange")
+    version = bytes.fromhex(study.north.version("released")["actuation"])
+    change(study, text, rules)
+    try:
+        count(options)
+        recorded = [
+            one for one in study.north.records("study", "observation") if version in one.header.subject
+        ]
+        assert (tmp_path / f"exchange/{RELEASED}.parquet").exists() == bool(recorded) == (not reason)
+        assert reason in study.north.says("why", "released")
+    finally:
+        change(study, OPEN, COUNTS)
+
+
+@pytest.mark.xdist_group("late copies")
+def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
+    north, institute = study.north, study.institute
+    make("source", pd.DataFrame({"ward": ["a"], "days": [4]}), **study.of(institute, publish=["source"]))
+    options = study.of(north, exchange=tmp_path / "exchange", read_from=study.shared)
+    (tmp_path / "exchange").touch()
+    with (
+        pytest.raises(comity.WriteRefused, match="partners do not get it yet"),
+        comity.step(inputs=[f"{INSTITUTE}/source"], outputs=["released"], **options, **_CODE) as step,
+    ):
+        step.write("released", step.read(f"{INSTITUTE}/source"))
+    (tmp_path / "exchange").unlink()
+    permitted = north.step("summary", "released")
+    (tmp_path / "own.cedar").write_text(BASE + obliges("fixed(columns=ward)"))
+    institute.comity("owner-policy", "publish", "--consent", "*=live", "--rules", tmp_path / "own.cedar")
+    eventually(lambda: north.records("study", "owner_policy"))
+    with pytest.raises(NodeError, match=f"rules of the owner {INSTITUTE} have changed"):
+        north.bridge.start(StartForm(permitted.intent, "summary"))
+    count(options)
+    assert not (tmp_path / "exchange").exists()
+    assert "now ask to" in north.says("why", "released")
+
+
+def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], OPEN)
+        north.make("released")
+        north.reader().verify_version(VerificationForm("released", "failed"))
+        eventually(lambda: north.reader().said_of_version("released")["state"] == "quarantined")
+        north.step("released")
+        first, second, *others = north.says("why", "released").splitlines()
+        assert first.endswith(
+            "recorded yet. The earlier generation 1 was invalidated, and no step may read it."
+        )
+        assert second.startswith("  Generation 1, written last, was invalidated")
+        requests = [line for line in others if line.startswith("Intent")]
+        assert ["generation 1 was invalidated" in line for line in requests] == [False, True]
+
+
+def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_version_wait():
+    with studies() as here:
+        study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        north = study.north
+        each_version = releases("released", 'approvals = ["officer"]\neach_version = true')
+        here.found("home", [north], policy(CLASSES, more=each_version))
+        here.found("study", [north, study.institute], OPEN)
+        officer = Holder.new(north, "person").issue(
+            "--class", "officer", "--action", "approve", "--coalition", "home"
+        )
+        key = ("--key", officer.key, "--credential", officer.credential, "--coalition", "home")
+        for number in (1, 2):
+            study.release(number)
+            north.comity("release", "approve", "released", "--yes", *key)
+            study.of(north)["store"].copy_approved(north.bridge)
+            copied = north.version("released", "study")["actuation"]
+            study.release(9)
+            assert study.pool().days[0] == number
+            assert study.institute.version("pooled")["inputs"] == [copied]
+
+
+def test_the_specification_has_the_table():
+    page = (Path(__file__).parents[3] / "docs/spec/clearance.md").read_text().partition("## 2.")[2]
+    rows = {
+        name: re.findall(r"\w+", uses)
+        for name, uses in re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", page, re.MULTILINE)
+    }
+    assert rows == {
+        row.condition.__name__: [use for use in get_args(Use) if use not in row.exempt] for row in TABLE
+    }
+
+
+async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
+    request, worker = Request("copy", still(World(FOUR), FOUR[0])), Worker("test")
+    with pytest.raises(LocalProtocolError, match="only `clear`"):
+        Cleared(request, object())
+    try:
+        assert await worker.run(lambda: clear(request).request) is request
+        kept = await worker.run(lambda: clear(request))
+        with pytest.raises(LocalProtocolError, match="beyond its call"):
+            await worker.run(lambda: kept.request)
+    finally:
+        worker.close()

@@ -1,0 +1,376 @@
+"""A clinic whose sealed tables can be put to every use that needs clearance, with whole nodes and real files.
+
+The clinic has rules of its own (`home`). It carries a table of its region's other clinic into an alliance with an
+institute. Only the rules at home ask for the approval of each version of `result`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import shutil
+from dataclasses import dataclass, field, replace
+
+import pandas as pd
+import trio
+
+import comity
+from agents import Holder, serving
+from alliances import agree, recognising
+from comity.attestation.judgement.lineage import Input
+from comity.attestation.machines.releasing import version_decline
+from comity.attestation.machines.vouching import stated
+from comity.node.api import key_routes
+from comity.node.clearance.request import permits_of
+from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm
+from comity.node.client.forms import VerificationForm
+from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
+from comity.node.client.problems import Refused
+from comity.node.client.subject_client import permit_values
+from comity.node.core.service import Service
+from comity.node.home.home import Home
+from comity.node.signing.hand import now
+from comity.protocol.frames import AskVoucherFrame, RecordsFrame, decode_answer, encode_frame
+from comity.protocol.sealing import MAGIC
+from comity.protocol.vouchers import ToVouch, VoucherStatement
+from comity.steps.storage.disk.asset_folder import read_sidecar
+from comity.steps.storage.disk.sealed_files import sealed_at
+from comity.steps.storage.port import Slot
+from command_line import comity as command
+from houses import hand_of
+from scripted import _CODE, copy, make
+from sealed_study import keys_for
+from studies import INSTITUTE, NORTH, SOUTH, eventually, on, policy
+
+ELSEWHERE = hashlib.sha256(b"a coalition that the region's data may cross into").digest()
+LISTED = (
+    '@mode("restrict") @reason("consent") @obliges("without_listed(column=id, list=people, within_days=0)")'
+)
+PSEUDONYM = '@mode("restrict") @reason("ids") @obliges("pseudonym(columns=id)")'
+HOME_RULES = "".join(on(name, LISTED) for name in ("regional", "result", "summary", "begun"))
+HOME_RULES += on("summary", PSEUDONYM)
+
+
+def release(data_class, more="", to=INSTITUTE):
+    return f'[[releases]]\ndata_class = "{data_class}"\nrecipients = ["{to}"]\n{more}\n'
+
+
+def at_home(to=INSTITUTE):
+    classes = {"*/regional": "shared", "*/result": "result", "*/**": "internal"}
+    officer = 'approvals = ["officer"]\n'
+    releases = release("shared", officer, to) + release("result", f"{officer}each_version = true", to)
+    return 'sealed = ["shared", "result"]\n' + policy(classes, more=releases)
+
+
+IN_REGION = policy(
+    dict.fromkeys(("*/source", "*/regional", "*/result"), "regional"),
+    more=release("regional") + release("regional", to=NORTH),
+)
+IN_ALLIANCE = {"*/regional": "pooled", "*/result": "pooled", "*/pooled/*": "pooled"}
+
+
+@dataclass
+class Versions:
+    """The subjects of one trial, by the ids of their records in the alliance."""
+
+    plain: str
+    copied_result: str
+    waiting_result: str
+    earlier: str
+    later: str
+
+    @property
+    def subjects(self):
+        return self.plain, self.copied_result, self.waiting_result, self.earlier
+
+
+@dataclass
+class ClearedClinic:
+    here: object
+    services: dict = field(default_factory=dict)
+    """The running service of each member in each coalition."""
+    requests: list = field(default_factory=list)
+    """The institute's requests for keys."""
+    numbers: itertools.count = field(default_factory=itertools.count)
+
+    def found(self, monkeypatch):
+        self._watch(monkeypatch)
+        here = self.here
+        self.north, self.south = serving(here, NORTH), here.member(SOUTH)
+        self.institute = here.member(INSTITUTE)
+        here.found("region", [self.north, self.south], IN_REGION)
+        here.found("home", [self.north], at_home(), HOME_RULES)
+        recognised = recognising(here, self.north, "region", 'regional = "pooled"')
+        self.in_alliance = policy(IN_ALLIANCE, more=recognised)
+        self.alliance = here.found("alliance", [self.institute, self.north], self.in_alliance)
+        self.north.comity("node", "backup", here.place / "first.backup")
+        self.store = comity.Files(
+            self.north.home / "data",
+            exchange={INSTITUTE: here.place / "shared"},
+            publish=["regional", "result"],
+        )
+        agree(self.north, "region", ELSEWHERE.hex(), "*/**")
+        self.agree_to_crossing()
+        self.officer, self.agent = Holder.new(self.north, "person"), Holder.new(self.north, "agent")
+        self.officer.issue(
+            "--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", "home"
+        )
+        self.issue_agent()
+        self.withdraw()
+        self.approval, self.agreements = None, {}
+        return self
+
+    def _watch(self, monkeypatch):
+        begin, ask = Service.__init__, key_routes._from_writer
+
+        def begun(service, core, runner):
+            begin(service, core, runner)
+            self.services[core.identity.member, core.name] = service
+
+        async def asked(service, writer, request):
+            self.requests.append(request)
+            return await ask(service, writer, request)
+
+        self._ask_writer = ask
+        monkeypatch.setattr(Service, "__init__", begun)
+        monkeypatch.setattr(key_routes, "_from_writer", asked)
+
+    def run(self, function, *arguments):
+        return trio.from_thread.run(function, *arguments, trio_token=self.here._token)
+
+    def in_core(self, member, coalition, function):
+        service = self.services[member, coalition]
+        return self.run(service.call, function, service.core)
+
+    def knows(self, record, coalition="region"):
+        eventually(
+            lambda: self.in_core(NORTH, coalition, lambda core: core.holdings.get(bytes.fromhex(record)))
+        )
+
+    # People
+
+    def agree_to_crossing(self):
+        self.crossing = agree(self.south, "region", self.alliance, "*/regional")
+        self.knows(self.crossing)
+
+    def agree_to_copies(self, asset):
+        if asset not in self.agreements:
+            words = ("release", "approve", f"{NORTH}/{asset}", "--to", INSTITUTE, "--home", self.south.home)
+            self.agreements[asset] = command(*words, "--json", status=None).json["record"]
+            self.knows(self.agreements[asset])
+
+    def issue_agent(self):
+        for coalition in ("home", "region", "alliance"):
+            self.agent.issue("--read", "regional", "--coalition", coalition)
+
+    def as_officer(self, *words, status=0):
+        officer = ("--key", self.officer.key, "--credential", self.officer.credential, "--coalition", "home")
+        return command("release", *words, *officer, "--home", self.north.home, "--json", status=status)
+
+    def withdraw(self, *people):
+        table = pd.DataFrame({"id": ["nobody", *people]})
+        make(comity.Asset("people", subject="id"), table, home=self.north.home, store=self.store)
+
+    def restart(self):
+        self.here.start(self.north)
+        self.meet()
+
+    def meet(self):
+        for member, coalition in ((self.south, "region"), (self.institute, "alliance")):
+            self.here.until_all(self.north, coalition)
+            self.here.until_all(member, coalition)
+
+    def change(self, coalition, members, text, rules=""):
+        before = self.services[NORTH, coalition].core.holdings.epoch.id
+        self.here.change(coalition, members, text, rules)
+        for member in members:
+            eventually(
+                lambda member=member: self.services[member.name, coalition].core.holdings.epoch.id != before
+            )
+
+    @property
+    def home(self):
+        """The files of the clinic's own coalition."""
+        own = self.services[NORTH, "home"].core.coalition.hex()
+        return next(
+            home for home in Home(self.north.home).coalitions() if own.startswith(home.coalition.parent.name)
+        )
+
+    def next_epoch(self):
+        """The alliance gets one more purpose."""
+        purpose = f'[[purposes]]\nname = "other_{next(self.numbers)}"\n'
+        self.change("alliance", [self.institute, self.north], self.in_alliance + purpose)
+
+    def decline(self, version):
+        """The officer signs a decline. The command offers that only for a version that waits."""
+        hand = hand_of(self.home)
+        author = hand.holder(self.officer.key, hand.credential(self.officer.credential))
+        record = version_decline(author, bytes.fromhex(self.at_home_id(version)), INSTITUTE, "no", now())
+        self.in_core(NORTH, "home", lambda core: core.admit([record]))
+
+    def at_home_id(self, version):
+        def twin(core):
+            made = core.holdings.get(bytes.fromhex(version))
+            return next(
+                one.id.hex() for other, one in core.coalitions.twins(core, made) if other.name == "home"
+            )
+
+        return self.in_core(NORTH, "alliance", twin)
+
+    # Before a condition is made true
+
+    def _table(self):
+        return pd.DataFrame({"id": ["p1", "p2"], "ward": ["a", "b"], "number": next(self.numbers)})
+
+    def _write(self, asset, *inputs):
+        with comity.step(
+            inputs=inputs, outputs=[asset], home=self.north.home, store=self.store, **_CODE
+        ) as step:
+            step.write(asset, self._table())
+        return step.versions[0].record
+
+    def _carried(self, asset):
+        """A version that is made from the other clinic's table."""
+        make("source", self._table(), home=self.south.home, store=self._at_south)
+        store = replace(self.store, read_from={SOUTH: self._at_south.exchange})
+        copy(f"{SOUTH}/source", asset, home=self.north.home, store=store, wait_max_s=15)
+        return self.north.version(asset, "alliance")["actuation"]
+
+    @property
+    def _at_south(self):
+        return comity.Files(self.south.home / "data", exchange=self.here.place / "region", publish=["source"])
+
+    def prepare(self):
+        """Make new versions and permits, which are cleared for all uses."""
+        north, plain = self.north, self._carried("regional")
+        self.agree_to_copies("regional")
+        self.approval = (
+            self.approval or self.as_officer("approve", "regional", "--to", INSTITUTE).json["record"]
+        )
+        assert self._copy("regional", plain)
+        results, self.approvals = [], []
+        for is_copied in (True, False):
+            self._write("result", "regional")
+            self.agree_to_copies("result")
+            results.append(north.version("result", "alliance")["actuation"])
+            self.approvals += self.as_officer("approve", "result", "--yes").json["records"]
+            assert not is_copied or self._copy("result", results[0])
+        self._write("spare", "regional")
+        earlier = north.version("spare", "home")["actuation"]
+        self.versions = Versions(plain, *results, earlier, self._write("spare"))
+        self.frames, self.refusals = {}, {}
+        for asset in ("regional", "result"):
+            permit = self.institute.step(f"pooled/{asset}", f"{NORTH}/{asset}")
+            assert keys_for(self.institute, permit, f"{NORTH}/{asset}")
+            self.frames[asset] = self.requests[-1]
+        assert self.frames["result"].versions == (bytes.fromhex(results[0]),)
+        self.ask_for_permits()
+        self.content = sealed_at(north.home / "data/regional.parquet")
+        self.crossed = self.in_core(NORTH, "region", self._crossing)
+        assert self.agent.rows("SELECT ward FROM regional")
+        self.extract_permits = self._extract_permits()
+
+    def ask_for_permits(self):
+        north = self.north
+        self.permit = north.step([OutputForm("summary", columns=["id"])], "regional")
+        self.begun = north.step([OutputForm("begun", columns=["id"])], "regional")
+        self.start_of_begun = north.bridge.start(StartForm(self.begun.intent, "begun")).start
+        self.values_under = self.permit
+
+    def _crossing(self, core):
+        (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
+        made = core.holdings.get(head.actuation)
+        state = stated(core.holdings, core.holdings.governance(), Input(made, made.header.governance))
+        return ToVouch((made.id,), state, f"{SOUTH}/above", "study")
+
+    # The uses. Each says whether the other side has received something.
+
+    def tries(self, use):
+        try:
+            return bool(getattr(self, use)())
+        except (NodeError, Refused) as refusal:
+            self.refusals[use] = str(refusal)
+            return False
+
+    def read(self):
+        return self.north.bridge.read(
+            ReadForm("", "regional", self.content.digest, self.content.size)
+        ).admitted
+
+    def check(self):
+        return self.north.bridge.keys(
+            KeysForm(Recipient(Unwrapper().public), to_check=self.versions.plain)
+        ).wrapped
+
+    def _copy(self, asset, version):
+        file, copies = (
+            self.here.place / f"shared/{NORTH}/{asset}.parquet",
+            self.store.copies(NORTH, Slot((asset,))),
+        )
+        shutil.rmtree(file.parent, ignore_errors=True)
+        copies.make(self.north.bridge, version, None, read_sidecar(copies.own))
+        assert not file.exists() or file.read_bytes().startswith(MAGIC)
+        return file.exists()
+
+    def copy(self):
+        return self._copy("regional", self.versions.plain)
+
+    def result_copy(self):
+        return self._copy("result", self.versions.waiting_result)
+
+    def own_key(self):
+        return keys_for(self.north, self.permit, "regional")
+
+    def partner_key(self, asset="regional"):
+        """The institute's node sends its request again, whatever it knows by now."""
+        return self.run(self._ask_writer, self.services[INSTITUTE, "alliance"], NORTH, self.frames[asset])
+
+    def result_key(self):
+        return self.partner_key("result")
+
+    def values(self):
+        values = permit_values(self.north.bridge, self.values_under.intent)
+        return values.keys or values.lists
+
+    def look(self):
+        shown = self.as_officer("show", "result", status=None)
+        return shown.status == 0 and "p1" in shown.output
+
+    def _extract_permits(self):
+        def newest(core):
+            (request,) = core.coalitions.agent_requests.opening(f"spiffe://{NORTH}/{self.agent.name}", 1)
+            return [held.permit.id for held in permits_of(core, bytes.fromhex(request.intents[0]))]
+
+        return self.in_core(NORTH, "alliance", newest)
+
+    def extract(self):
+        """Only rows count that come under the permit from before."""
+        return self.agent.call("query", sql="SELECT ward FROM regional").get("rows") and (
+            self._extract_permits() == self.extract_permits
+        )
+
+    def voucher(self):
+        """The other clinic asks for this one's word."""
+        service = self.services[SOUTH, "region"]
+        epoch, entries = service.core.holdings.epoch, (self.crossed.entry(ELSEWHERE),)
+        ends = service.core.clock.now() + 3_600
+        statement = VoucherStatement(epoch.coalition, epoch.id, ELSEWHERE, SOUTH, entries, ends, ())
+        answer = self.run(service.answer_of, NORTH, encode_frame(AskVoucherFrame(statement, (self.crossed,))))
+        return bool(answer) and isinstance(decode_answer(answer), RecordsFrame)
+
+    def rollback(self):
+        reader = self.north.reader("home")
+        reader.verify_version(VerificationForm(self.versions.later, "failed"))
+        state = eventually(
+            lambda: reader.said_of_version(self.versions.later)["state"].replace("promoted", "")
+        )
+        return state == "rolled_back" and reader.lineage("spare")["target"] == self.versions.earlier
+
+    def start(self):
+        return self.north.bridge.start(StartForm(self.permit.intent, "summary")).start
+
+    def finish(self):
+        form = ActuationForm(
+            self.begun.intent, self.start_of_begun, "begun", "0" * 64, 1, "text/csv", columns=["id"]
+        )
+        return self.north.bridge.actuate(form).actuation
