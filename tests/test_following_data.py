@@ -14,6 +14,7 @@ import os
 import time
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -89,6 +90,41 @@ study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["
 IN_A_STUDY = st.tuples(
     do("change_rules", study_rules, st.just(STUDY)), uses, do("make", st.just("files")), do("partner_reads")
 )
+make_files, readers = do("make", st.just("files")), st.sampled_from(["dagster", "script"])
+fails, returns, retry = do("exchange_fails"), do("exchange_returns"), do("retry", readers)
+approving = do("change_rules", rules.map(lambda drawn: replace(drawn, approval=True)))
+changes = st.one_of(
+    new_rules,
+    do("change_rules", study_rules, st.just(STUDY)),
+    do("invalidate"),
+    new_list,
+    do("withdraw_approval"),
+)
+WITH_COPIES = [
+    st.tuples(fails, make_files, returns, do("retry", readers, st.just(True))),
+    st.tuples(new_rules, fails, make_files, changes, returns, retry, do("partner_reads")),
+    st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
+    st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
+]
+LATE_COPIES = [
+    *(
+        step
+        for change in (Rules(pseudonym="name"), Rules(email="columns"), Rules(listed=True), None)
+        for step in (
+            ("change_rules", Rules()),
+            ("exchange_fails",),
+            ("make", "files"),
+            ("change_rules", change) if change else ("invalidate",),
+            ("exchange_returns",),
+            ("retry", "script"),
+        )
+    ),
+    ("change_rules", Rules(approval=True)),
+    ("make", "files"),
+    ("approve",),
+    ("retry", "script", True),
+]
+"""One deployment with a study begins with each way in which a copy can be late."""
 IN_ENGINES = [
     *(
         ("make", name)
@@ -109,9 +145,18 @@ class Clinic(RuleBasedStateMachine):
 
     def __init__(self, coalitions, findings, done):
         super().__init__()
-        self.stack, self.episodes = ExitStack(), st.one_of(*EPISODES, *[IN_A_STUDY] * (coalitions - 1))
+        self.stack, self.episodes = (
+            ExitStack(),
+            st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1)),
+        )
         self.operations = Operations(self.stack.enter_context(short_folder()), coalitions, findings, done)
-        self.opening = IN_ENGINES if coalitions == 1 and not done else []
+        self.opening = (
+            []
+            if done
+            else IN_ENGINES
+            if coalitions == 1
+            else [("change_list", {0}, "as it is"), *LATE_COPIES]
+        )
         self.stack.callback(self.operations.at.close)
 
     @rule(data=st.data())
@@ -138,6 +183,7 @@ class Clinic(RuleBasedStateMachine):
                     self.operations.do("settle")
                     self.operations.do("seal")
                     self.operations.do("carry")
+                    self.operations.do("withdraw_crossing")
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
@@ -160,5 +206,5 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert not findings, told(findings)
     assert done.total() > 10
     assert done["end"]
-    assert done["seal"] == done["carry"] == coalitions - 1 or thorough
+    assert done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1 or thorough
     assert coalitions > 1 or all(done[f"make {name}"] for kind, name in IN_ENGINES if kind == "make")

@@ -305,11 +305,15 @@ class Deployment:
         return govern(dbt_locations.definitions(manifest), purpose="research", wait_max_s=3.0)
 
     def script(self, name, source, batch):
+        return self.program("make", name, source, batch)
+
+    def program(self, function, *arguments, member="clinic"):
+        """Call a function of the script."""
         said, log = io.StringIO(), logging.getLogger("comity")
         log.addHandler(handler := logging.StreamHandler(said))
         try:
-            with environment({"COMITY_HOME": str(self.place / "clinic")}):
-                runpy.run_path(str(self.place / "code/script.py"))["make"](self.place, name, source, batch)
+            with environment({"COMITY_HOME": str(self.place / member)}):
+                runpy.run_path(str(self.place / "code/script.py"))[function](self.place, *arguments)
         except StepError as exc:
             return Run(success=False, said=f"{said.getvalue()}Comity: {exc} {exc.causes}")
         finally:

@@ -13,6 +13,7 @@ from following.deployment import OWN, STUDY, Deployment, Run
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
 from following.stores import WAYS, holding, rows_at, stored, strays
 from older_stores import sql
+from studies import eventually
 
 ANSWERED = ("execute", "restrict", "done")
 TABLES = {"people": "people", "files": '"out/files"', "csv": '"out/csv"', "made": '"out/made"'}
@@ -49,6 +50,8 @@ class Operations:
             None,
             False,
         )
+        self.copy, self.last_copy = place / "copies/clinic.example/out/files.parquet", b""
+        self.is_exchange_down, self.approval, self.officer = False, "", ()
 
     def begin(self):
         """The first pseudonym comes before the first backup, as the manual advises."""
@@ -57,11 +60,14 @@ class Operations:
         assert run.success, run.said
         self.make("files")
         self.make("csv")
+        if STUDY in self.at.coalitions:
+            self._issue_officer()
         self.back_up()
 
     def do(self, name, *arguments):
         self.oracle.trail.append(f"{name}{arguments!r}")
         getattr(self, name)(*arguments)
+        self._watch_copy()
         log = self.at.news()
         self.oracle.no_marker(log, Rules("rule", "name", listed=True), "the node's log")
         self.oracle.expect("Traceback" not in log, "a defect is logged", "the node's log", log[-1500:])
@@ -72,10 +78,12 @@ class Operations:
         """Make an outgoing asset. With `kill_after`, the node is killed after so many commits."""
         way, oracle, place = WAYS[name], self.oracle, f"out/{name}"
         self.given["batch"] += 1
+        oracle.withdrawn_before[self.given["batch"]] = oracle.withdrawn
         source = [person(each) for each in PEOPLE] if way.by == "dbt" else stored(self.place, way.source)
         before = stored(self.place, name)
         with self.at.killed(kill_after) if kill_after else nullcontext() as victims:
             run = self._run(name, victims)
+        self._watch_copy()
         rows, rules = stored(self.place, name), oracle.outgoing
         new = [row for row in rows if str(row.get("batch")) == str(self.given["batch"])]
         if way.by == "dbt" and (run.success or rows != before):
@@ -88,24 +96,21 @@ class Operations:
             lost = Counter(row["note"] for row in before) - Counter(row["note"] for row in rows)
             oracle.expect(not lost, "older rows are lost", place, lost)
         if not run.success:
-            oracle.expect(
-                way.may_refuse or kill_after or not self.is_calm, "plain work fails", place, _why(run.said)
+            may_fail = (
+                way.may_refuse
+                or kill_after
+                or not self.is_calm
+                or (name == "files" and self.is_exchange_down)
             )
+            oracle.expect(may_fail, "plain work fails", place, _why(run.said))
             return
         self.done[f"make {name}"] += 1
         oracle.same_rows(new, source, rules, place)
         oracle.same_pseudonyms(new, place)
         is_file = way.path.startswith(("own/", "export/"))
         self._recorded(name, rows, new, self.place / way.path if is_file else None)
-        if (
-            name == "files"
-            and STUDY in self.at.coalitions
-            and self.is_calm
-            and not kill_after
-            and not oracle.own.each_version
-        ):
-            copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
-            oracle.expect(copy == rows, "the copy differs", place, copy)
+        if name == "files" and not kill_after and self._copies_go():
+            oracle.expect(rows_at(self.copy) == rows, "the copy differs", place, rows_at(self.copy))
 
     def _run(self, name, victims):
         match WAYS[name].by:
@@ -148,34 +153,86 @@ class Operations:
             copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
             self.oracle.same_rows(stored(self.place, "pooled"), copy, Rules(), "the partner's table")
 
+    # Copies
+
+    def _copies_go(self):
+        own = self.oracle.own
+        is_held = own.each_version or (own.approval and not self.oracle.is_approved)
+        return STUDY in self.at.coalitions and self.is_calm and not self.is_exchange_down and not is_held
+
+    def _watch_copy(self):
+        if self.is_exchange_down or not self.copy.exists():
+            return
+        before, self.last_copy = self.last_copy, self.copy.read_bytes()
+        if before != self.last_copy and self.last_copy.startswith(b"PAR1"):
+            self.oracle.may_arrive(rows_at(self.copy))
+            self.done["copy arrives"] += 1
+
+    def exchange_fails(self):
+        """A file is in the place of the shared folder."""
+        if not self.is_exchange_down:
+            (self.place / "copies").rename(self.place / "copies-away")
+            (self.place / "copies").touch()
+        self.is_exchange_down = True
+
+    def exchange_returns(self):
+        if self.is_exchange_down:
+            (self.place / "copies").unlink()
+            (self.place / "copies-away").rename(self.place / "copies")
+        self.is_exchange_down = False
+
+    def retry(self, reader, is_unchanged=False):  # noqa: FBT002  operations have no keywords
+        """A step reads the published table, and passes none of its columns on. It retries the copy."""
+        if reader == "script":
+            self.at.script("counted", "out/files", 0)
+        else:
+            self.at.materialize("files_counted", given=self.given)
+        self.done["retry"] += 1
+        if is_unchanged and self._copies_go():
+            is_same = rows_at(self.copy) == stored(self.place, "files")
+            self.oracle.expect(is_same, "a copy is not retried", reader, rows_at(self.copy))
+
+    def invalidate(self):
+        """The writer finds the newest version of the published table wrong."""
+        batches = {row["batch"] for row in stored(self.place, "files")}
+        newest = self.at.json("lineage", "show", "out/files", "--coalition", STUDY)
+        words = (
+            ("verification", "publish", newest["target"], "--failed", "--coalition", STUDY) if newest else ()
+        )
+        if words and self.at.json(*words):
+            self.oracle.invalidated |= batches
+            self.done["invalidate"] += 1
+
+    def _issue_officer(self):
+        comity("key", "new", key := self.place / "p.pem")
+        person = ("--subject", "person/p", "--kind", "person", "--public", self.place / "p.pub.json")
+        terms = ("--class", "data-steward", "--action", "approve", "--coalition", OWN)
+        held = self.at.json("credential", "issue", *person, *terms)
+        self.officer = ("--key", key, "--credential", held["credential"], "--coalition", OWN)
+
+    def approve(self):
+        if self.is_calm and not self.approval:
+            words = ("release", "approve", "out/files", "--to", "institute.example", *self.officer, "--json")
+            self.approval = self.at.comity(*words, status=None).json.get("record", "")
+            self.oracle.is_approved = bool(self.approval)
+            self.done["approve"] += self.oracle.is_approved
+
+    def withdraw_approval(self):
+        if self.approval and self.at.json("release", "withdraw", self.approval, *self.officer):
+            self.approval, self.oracle.is_approved = "", False
+
     def approve_results(self):
         """The clinic's own policy asks for the approval of each version. Somebody withdraws after the second one."""
-        oracle, copy, key = (
-            self.oracle,
-            self.place / "copies/clinic.example/out/files.parquet",
-            self.place / "p.pem",
-        )
-        self.change_rules(replace(oracle.own, listed=True, each_version=True))
-        comity("key", "new", key)
-        terms = (
-            "--subject",
-            "person/p",
-            "--kind",
-            "person",
-            "--class",
-            "data-steward",
-            "--action",
-            "approve",
-        )
-        held = self.at.json(
-            "credential", "issue", *terms, "--public", self.place / "p.pub.json", "--coalition", OWN
-        )
-        officer = ("--key", key, "--credential", held["credential"], "--coalition", OWN)
+        oracle, copy, officer = self.oracle, self.copy, self.officer
+        self.change_rules(replace(oracle.own, listed=True, approval=False, each_version=True))
         for withdraws in (False, True):
             before = rows_at(copy)
             self.make("files")
             self.at.sensor_looks()
             oracle.expect(rows_at(copy) == before, "a version leaves unapproved", "out/files")
+            if withdraws:
+                run = self.at.materialize("pooled", member="institute")
+                oracle.expect(run.success, "a waiting version stops its readers", "pooled", _why(run.said))
             self.at.comity("release", "approve", "out/files", "--yes", *officer)
             if withdraws:
                 self.change_list(oracle.withdrawn ^ {min(PEOPLE)}, next(iter(SPELLINGS)))
@@ -249,6 +306,35 @@ class Operations:
         expect(not found, "a sealed value is on a disk", "a carried table", found)
         self.done["carry"] += 1
 
+    def withdraw_crossing(self):
+        """The clinic carries the institute's table. The institute withdraws while the ministry's folder is down."""
+        at, folder = self.at, self.place / "for-ministry"
+        alliance = at.json("node", "status", "--coalition", "alliance")["coalition"]
+        agreeing = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
+
+        def until_known(record):
+            eventually(lambda: at.json("record", "show", record, "--coalition", STUDY))
+            return record
+
+        def arrives():
+            at.program(
+                "copy_again", "up/joint", at.json("lineage", "show", "up/joint", "--coalition", "alliance")
+            )
+            return any(folder.rglob("*.parquet"))
+
+        agreed = until_known(at.json(*agreeing, member="institute")["record"])
+        folder.touch()
+        runs = [at.program("publish", member="institute"), at.program("carry")]
+        folder.unlink()
+        is_made = runs[0].success and "partners do not get it yet" in runs[1].said
+        if not self.oracle.expect(is_made, "plain work fails", "a joint table", [run.said for run in runs]):
+            return
+        until_known(at.json("transition", "withdraw", agreed, member="institute")["record"])
+        self.oracle.expect(not arrives(), "data leave after their owner has withdrawn", "a joint table")
+        until_known(at.json(*agreeing, "--days", 30, member="institute")["record"])
+        self.oracle.expect(arrives(), "a copy is not retried", "a joint table")
+        self.done["withdraw crossing"] += 1
+
     # Changing lists, rules and data
 
     def change_list(self, numbers, spelling):
@@ -261,7 +347,7 @@ class Operations:
     def end_period(self):
         """Somebody withdraws under a period of 0 days. The copy goes by itself, and the own file by the command."""
         oracle, own = self.oracle, self.place / "own/out/files.parquet"
-        self.change_rules(replace(oracle.own, listed=True, days=0))
+        self.change_rules(replace(oracle.own, listed=True, approval=False, days=0))
         self.change_list(set(), next(iter(SPELLINGS)))
         self.make("files")
         self.change_list(set(PEOPLE), next(iter(SPELLINGS)))
@@ -361,11 +447,13 @@ class Operations:
     def back_up(self):
         file = self.place / f"{next(self.at.numbers)}.backup"
         self.at.comity("node", "backup", file)
-        self.backup = (file, self.oracle.own)
+        self.backup = (file, self.oracle.own, self.approval)
 
     def restore(self):
         """Withdrawals and suspensions stay in force. The own rules are those of the backup, as `restore` says."""
-        file, self.oracle.own = self.backup
+        file, self.oracle.own, self.approval = self.backup
+        # The partner sends invalidations back, but a step can come first.
+        self.oracle.is_approved, self.oracle.invalidated = bool(self.approval), set()
         self.at.restore(file)
         self.is_calm, self.was_restored, self.made, self.has_preview = False, True, {}, False
         self.done["restore"] += 1

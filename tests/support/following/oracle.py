@@ -9,7 +9,7 @@ import hashlib
 import hmac
 import re
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from comity.protocol.sidecar import salt_in
 
@@ -39,6 +39,7 @@ class Rules:
         listed: whether a rule leaves out the people who have withdrawn.
         agents: whether the same rules hold for the internal tables that agents read.
         wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
+        approval: whether the partner gets copies only while a person's approval is in force.
         each_version: whether the partner gets only versions that a person has approved.
         days: the period of the list.
         sealed: whether the people and all that is made from them are sealed.
@@ -49,6 +50,7 @@ class Rules:
     listed: bool = False
     agents: bool = False
     wildcard: bool = False
+    approval: bool = False
     each_version: bool = False
     days: int = 30
     sealed: bool = False
@@ -71,6 +73,9 @@ class Oracle:
         findings: by kind and place, the first thing that was wrong, with the operations that led to it.
         pseudonyms: by realm and note, the pseudonym that a person was first seen with.
         versions: by the id of each recorded version, the columns in which its table had values.
+        is_approved: whether a person's approval of copies is in force.
+        invalidated: the batches of the published table that were invalidated.
+        withdrawn_before: by batch, who had withdrawn before it was made.
     """
 
     findings: dict
@@ -81,6 +86,9 @@ class Oracle:
     trail: list = field(default_factory=list)
     pseudonyms: dict = field(default_factory=dict)
     versions: dict = field(default_factory=dict)
+    is_approved: bool = False
+    invalidated: set = field(default_factory=set)
+    withdrawn_before: dict = field(default_factory=dict)
 
     @property
     def outgoing(self):
@@ -105,6 +113,21 @@ class Oracle:
         for kind, values in markers.items():
             found = sorted(value for value in values if value.lower() in text)
             self.expect(not found, f"{kind} is let out", place, found)
+
+    def may_arrive(self, rows):
+        """A copy that arrives now keeps to the rules of now, whenever its version was made."""
+        rules, place = self.outgoing, "a copy that arrives"
+        self.no_marker(rows, replace(rules, listed=False), place)
+        self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", place, rows)
+        for batch in {row["batch"] for row in rows}:
+            self.expect(batch not in self.invalidated, "an invalidated version leaves", place, rows)
+            # Later withdrawals have their period.
+            gone = self.gone(rules) & {
+                person(number)["note"] for number in self.withdrawn_before.get(batch, ())
+            }
+            self.expect(
+                not gone & {row["note"] for row in rows}, "a withdrawn person is let out", place, rows
+            )
 
     def same_rows(self, rows, source, rules, place):
         """The rows of the source are there with their values, but for those that a rule removes."""

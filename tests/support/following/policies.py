@@ -14,7 +14,6 @@ RELEASE = """[[releases]]
 data_class = "outgoing"
 recipients = ["institute.example"]
 approvals = ["data-steward"]
-each_version = true
 """
 AGENT = 'principal.kind == "agent"'
 
@@ -29,7 +28,9 @@ def write_policy(folder, rules, *, own, number):
         entries += [("*/pooled", "pooled", ""), ("*/up/*", "pooled", "")]
     assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
     purposes = "".join(f'[[purposes]]\nname = "{name}"\n' for name in ("research", f"other_{number}"))
-    purposes += RELEASE * rules.each_version
+    purposes += (
+        RELEASE * (rules.approval or rules.each_version) + "each_version = true\n" * rules.each_version
+    )
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
     sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed
@@ -79,6 +80,7 @@ def _forbid(name, action, condition, obliges=""):
 def write_alliance(folder):
     """Write the policy of an alliance that admits only what the study vouches for. The folder has the study's roots."""
     classes = ", ".join(f'{name} = "{name}"' for name in ("outgoing", "identifier", "personal"))
+    classes += ', pooled = "outgoing"'
     (folder / "taxonomy.toml").write_text(TAXONOMY)
     (folder / "policy.toml").write_text(
         'rules = "policy.cedar"\nsealed = ["outgoing"]\n[[assets]]\npattern = "*/up/*"\ndata_class = "outgoing"\n'

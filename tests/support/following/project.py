@@ -240,6 +240,14 @@ def from_files(files: pd.DataFrame) -> pd.DataFrame:
     return batch(files)
 
 
+@dg.asset(
+    ins={"files": dg.AssetIn(dg.AssetKey(["out", "files"]))},
+    metadata={"dagster/column_schema": dg.TableSchema([dg.TableColumn("n")])},
+)
+def files_counted(files: pd.DataFrame) -> pd.DataFrame:
+    return pd.DataFrame({"n": [len(files)]})
+
+
 @out()
 def from_lake(lake: pd.DataFrame) -> pd.DataFrame:
     return batch(lake)

@@ -11,6 +11,9 @@ import pandas as pd
 import polars as pl
 
 import comity
+from comity.node.client import NodeClient
+from comity.steps.storage.disk.asset_folder import read_sidecar
+from comity.steps.storage.port import Slot
 
 
 def in_warehouse(place, name, mode):
@@ -38,6 +41,9 @@ def make(place, name, source, batch):
             "table": comity.Table("out.{name}", lambda: duckdb.connect(place / "project.duckdb"))
         },
     }
+    if name == "counted":
+        count(place, source)
+        return
     output = comity.Asset(name if "/" in name else f"out/{name}", **options.get(name, {}))
     with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
         if name == "script_database":
@@ -48,3 +54,37 @@ def make(place, name, source, batch):
             step.write(output.name, comity.Query(f"SELECT *, {batch} AS batch FROM people"))
         else:
             step.write(output.name, step.read(source).assign(batch=batch))
+
+
+def count(place, source):
+    store = comity.Files(place / "own", exchange=place / "copies", publish=["out/files"])
+    with comity.step(
+        inputs=[source], outputs=[comity.Asset("counted", columns=["n"])], store=store, wait_max_s=3.0
+    ) as step:
+        step.write("counted", pd.DataFrame({"n": [len(step.read(source))]}))
+
+
+def publish(place):
+    """The institute's own table."""
+    store = comity.Files(place / "pooled", exchange=place / "copies", publish=["up/source"])
+    with comity.step(outputs=["up/source"], store=store, wait_max_s=10.0) as step:
+        step.write("up/source", pd.DataFrame({"n": [1]}))
+
+
+def for_ministry(place):
+    exchange = {"ministry.example": place / "for-ministry"}
+    return comity.Files(place / "own", exchange=exchange, read_from=place / "copies", publish=["up/joint"])
+
+
+def carry(place):
+    source = "institute.example/up/source"
+    with comity.step(
+        inputs=[source], outputs=["up/joint"], store=for_ministry(place), wait_max_s=20.0
+    ) as step:
+        step.write("up/joint", step.read(source))
+
+
+def copy_again(place, asset, lineage):
+    """The retry of a store. No step can read a version whose voucher has ended."""
+    copies = for_ministry(place).copies("clinic.example", Slot(tuple(asset.split("/"))))
+    copies.make(NodeClient.of_home(place / "clinic"), lineage["target"], None, read_sidecar(copies.own))
