@@ -26,6 +26,7 @@ from typing import IO, Final
 import msgspec
 
 from comity import __version__
+from comity.node.coalition.coalition_file import read_coalition
 from comity.node.fates import FILES, fate_of
 from comity.node.home.config import Config, read_config, write_config
 from comity.node.home.home import Home
@@ -97,7 +98,7 @@ def write_backup(
         StoreError: the store cannot be read, or is damaged.
     """
     home, config = Home(home.path), read_config(home.config)
-    if not home.coalition.exists():
+    if not home.places():
         raise ConfigError(f"{home.path} belongs to no coalition yet, so there is nothing to back up")
     for place in home.places():
         if not place.coalition.exists():
@@ -107,6 +108,8 @@ def write_backup(
             )
     if target.exists() and not force:
         raise ConfigError(f"{target}: this file exists already; --force overwrites it")
+    if target.exists():
+        _require_readable_coalitions(home, target)
     require_no_device(target)
     begun, sealing = now(), files_for_backup(home, renew=new_secret)
     with _folder_beside(target) as folder, _translated(target, "written"):
@@ -139,6 +142,17 @@ def write_backup(
     if new_secret or os.access(home.keys, os.W_OK):
         keep_backed_up(home, sealing)
     return manifest
+
+
+def _require_readable_coalitions(home: Home, target: Path) -> None:
+    """The earlier backup may hold the last sound copy of a coalition file."""
+    for place in home.coalitions():
+        try:
+            read_coalition(place.coalition)
+        except ConfigError as exc:
+            raise ConfigError(
+                f"{target} is not replaced, because a coalition file is damaged: {exc}"
+            ) from exc
 
 
 def _present(home: Home, backup: str) -> dict[str, Path]:

@@ -242,6 +242,14 @@ def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path
     assert ("would forget" in refused.errors, (place / "backup").exists()) == (True, False)
 
 
+def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, place: Path) -> None:
+    home, earlier = used.copy(place), place / "backup"
+    earlier.write_text("sound")
+    Home(home).coalition.write_text("[")
+    refused = command_line.comity("node", "backup", earlier, "--force", "--home", home, status=2)
+    assert ("is damaged" in refused.errors, earlier.read_text()) == (True, "sound")
+
+
 @pytest.mark.parametrize("dialect", in_engines("duckdb", "postgresql"))
 def test_a_restore_with_tables_in_an_engine(dialect: str) -> None:
     """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""
