@@ -32,6 +32,8 @@ def delete_copies(
         FileError: a location refuses, is not given any more, or has a copy of which no sidecar tells the version.
         NodeError: the node does not answer.
     """
+    for member in {member for version in old for member in version.copied_to} & shared.locations.keys():
+        _require_mounted(shared.locations[member], old[0].asset)
     # A store that has lost its folder writes no copy of it.
     with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
         places = product(shared.locations.values(), names)
@@ -47,6 +49,16 @@ def delete_copies(
             " copy_approved once on a comity.Files with all locations that it was copied to, and without `publish`"
         )
     return deleted.total()
+
+
+def _require_mounted(exchange: Exchange, asset: str) -> None:
+    """Comity leaves the folders of its copies in place. An empty location is a share that is not mounted."""
+    root = exchange.root if isinstance(exchange, FolderExchange) else None
+    if root is not None and root.is_dir() and not any(root.glob("*")):
+        raise FileError(
+            f"{root} is empty, although a copy of {asset} is on record: mount it. If its copies are really gone,"
+            f" make the folder {root / asset.partition('/')[0]}"
+        )
 
 
 def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:

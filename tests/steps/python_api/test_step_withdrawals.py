@@ -227,6 +227,9 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
         withdraw(ours, GONE.decode())
         Path("shared").mkdir()
         kept = comity.Files("north", format="csv", exchange={INSTITUTE: "shared"})
+        assert "mount it" in kept.copy_approved(north.bridge)[1][0]
+        assert north.bridge.out_of_date("exchange")
+        Path("shared", NORTH).mkdir()
         assert kept.copy_approved(north.bridge) == ([], [])
         assert north.bridge.out_of_date("exchange") == []
         assert old(north, RELEASED)[RELEASED][:4] == (2, [INSTITUTE, NORTH], 1, 1)
