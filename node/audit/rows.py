@@ -179,7 +179,7 @@ def in_words(row: Row) -> str:
         withheld = "Withheld" if row.versions and UNSEEN not in row.own_word else "The permit withholds"
         said = [
             f"{_asker(row)}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
-            "" if row.answer else f"The request was {OUTCOMES[row.outcome]}.",
+            "" if row.answer else _decided(row),
             f"Approved by {', '.join(row.approved_by)}." if row.approved_by else "",
             f"Code written by {', '.join(row.authors)}." if row.authors else "",
             f"Code reviewed by {', '.join(row.reviewers)}." if row.reviewers else "",
@@ -194,6 +194,13 @@ def in_words(row: Row) -> str:
     return " ".join(
         filter(None, (*said, f"Taken back later: {len(row.taken_back)}." if row.taken_back else ""))
     )
+
+
+def _decided(row: Row) -> str:
+    """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
+    if row.outcome == "defer" and not row.votes:
+        return "This node holds no vote on the request."
+    return f"The request was {OUTCOMES[row.outcome]}."
 
 
 def _asker(row: Row) -> str:
