@@ -9,6 +9,7 @@ With `COMITY_THOROUGH=1` each of the two machines runs for half an hour. `COMITY
 
 from __future__ import annotations
 
+import faulthandler
 import itertools
 import os
 import time
@@ -189,6 +190,9 @@ class Clinic(RuleBasedStateMachine):
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkeypatch):
     fork_dbt(monkeypatch)
+    if thorough:
+        # The run is long on purpose, and a dump of running threads can crash Python.
+        faulthandler.cancel_dump_traceback_later()
     findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
     options = settings(
         max_examples=2,

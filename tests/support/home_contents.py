@@ -11,7 +11,7 @@ from pathlib import Path
 from comity.node.fates import TABLES, fate_of
 
 OF_TESTS = re.compile(
-    r"(data|results)/.+|[^/]+\.(pem|pub\.json|key|credential|env)|(next|old|webhook)\.[a-z]+"
+    r"(data|results|previews)/.+|[^/]+\.(pem|pub\.json|key|credential|env)|(next|old|webhook)\.[a-z]+"
 )
 """Files that tests put into homes, as people do."""
 

@@ -48,4 +48,4 @@ def test_the_stated_realm_and_tier_bind(world: World, state: dict[str, Any], cau
 
 def test_earlier_editions_have_no_crossings(world: World) -> None:
     body = decided(world, crossing(NORTH)).intent.body
-    assert [excess(body, edition) is not None for edition in Edition] == [True, True, False, False]
+    assert [edition for edition in Edition if excess(body, edition)] == [Edition.FIRST, Edition.SECOND]

@@ -455,7 +455,7 @@ def test_many_small_vouchers_become_one(story):
 
 def test_earlier_editions_know_no_recognition(story):
     for body in (story.border.upper.policy, decode_body(collected(story))):
-        assert [excess(body, edition) is not None for edition in Edition] == [True, True, True, False]
+        assert all(bool(excess(body, edition)) == (edition < Edition.FOURTH) for edition in Edition)
 
 
 def test_a_verifier_names_only_the_voucher_of_the_partition_that_was_made(story):

@@ -122,5 +122,5 @@ def test_a_connection_that_cannot_roll_back_replaces_nothing():
 
 @pytest.mark.parametrize("given", [{"host": "db"}, 7])
 def test_an_object_that_is_no_connection_is_named(given):
-    with pytest.raises(ConfigError, match=f"is a {type(given).__name__}"), connected(given, "the table"):
+    with pytest.raises(ConfigError, match=f"is an? {type(given).__name__}"), connected(given, "the table"):
         pass
