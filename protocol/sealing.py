@@ -25,6 +25,8 @@ SECRET_ID_BYTES: Final = 8
 HEADING_BYTES_MAX: Final = 4_096
 """An asset's id and a partition take a fraction of it."""
 ENDING: Final = struct.Struct(">32sQ")
+CONTENT_SALT_BYTES: Final = 32
+"""As long as a digest, so that nobody can try all salts."""
 _LENGTH: Final = struct.Struct(">H")
 _BEFORE: Final = len(MAGIC) + _LENGTH.size
 
@@ -80,3 +82,12 @@ def keys_subject(asset: str) -> bytes:
 def recipient_statement(recipient: bytes, permit: bytes = b"") -> bytes:
     """The bytes that vouch for the public key for which keys are wrapped. A node signs them with the permit's id."""
     return encode({"domain": "comity recipient v1", "permit": permit, "recipient": recipient})
+
+
+def salted(digest: str, salt: bytes) -> str:
+    """The digest (hex) of a version, from the SHA-256 (hex) of its bytes. Without a salt, both are the same.
+
+    Every member sees the digest, and a plain one confirms a guess at a small table. So the salt goes only with the
+    plaintext: into the sidecar of a file in clear, or into the ciphertext of a sealed file. No record has it.
+    """
+    return hmac.digest(salt, bytes.fromhex(digest), "sha256").hex() if salt else digest

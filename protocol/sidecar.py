@@ -10,7 +10,7 @@ from comity.protocol.encoding import Form, decode, encode
 from comity.protocol.errors import DecodeError
 from comity.protocol.frames import RecordBytes
 from comity.protocol.identifiers import Digest
-from comity.protocol.salts import CONTENT_SALT_BYTES
+from comity.protocol.sealing import CONTENT_SALT_BYTES
 
 SIDECAR_BYTES_MAX: Final = 1_048_576
 """A sidecar holds one certificate: some ten records of a few kilobytes."""

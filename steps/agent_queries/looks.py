@@ -168,9 +168,10 @@ class _Look:
         }
         part.notes += [f"{label}: {', '.join(some)}." for label, some in changed.items() if some]
         if old is None or not shared:
-            why = (
-                "that version is gone, or no longer counts" if old is None else "the versions share no column"
+            gone = (
+                "the file of that version is gone" if before.media_type else "that version no longer counts"
             )
+            why = gone if old is None else "the versions share no column"
             part.notes.append(f"The rows cannot be compared: {why}.")
             return
         values, first, more = np.unique(self._hashes(new, shared), return_index=True, return_counts=True)

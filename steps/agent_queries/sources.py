@@ -17,7 +17,7 @@ from comity.node.client.engine_types import is_in_engine
 from comity.node.client.look_forms import Look, Stored
 from comity.node.client.runner_forms import Opened, RunnerSettings
 from comity.protocol.errors import ConfigError
-from comity.protocol.salts import salted
+from comity.protocol.sealing import salted
 from comity.protocol.spelling import assets_as_written
 from comity.steps.course.reading import KeyOf
 from comity.steps.engines import table as engine_table

@@ -21,7 +21,6 @@ from comity.node.client import (
 )
 from comity.node.client.forms import FailureForm
 from comity.protocol.sealing import Heading
-from comity.protocol.sidecar import with_salt
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
@@ -448,6 +447,8 @@ class Course:
             member = version.permitted.asset.partition("/")[0]
             copies = store.copies(member, version.slot) if folder == IN_PLACE else None
             if copies is not None:
+                from comity.protocol.sidecar import with_salt
+
                 is_whole = version.prepared.parts is None and not version.output.sealed
                 data = version.prepared.data if is_whole else None
                 sidecar = with_salt(version.sidecar, version.prepared.salt_beside)

@@ -31,7 +31,7 @@ from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Content
 from comity.protocol.governance import OwnerPolicy
-from comity.protocol.salts import salted
+from comity.protocol.sealing import salted
 from made_evidence import nitro
 from next_epochs import after_a_ballot
 from stories import Pooled, permit_of, roots_of

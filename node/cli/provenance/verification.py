@@ -26,7 +26,7 @@ from comity.node.client.engine_types import ENGINE_TABLE
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ConfigError
-from comity.protocol.salts import salted
+from comity.protocol.sealing import salted
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm

@@ -51,8 +51,8 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.extracts import source_of
-from comity.protocol.salts import salted as salted_digest
 from comity.protocol.sealing import SECRET_ID_BYTES, salt_of
+from comity.protocol.sealing import salted as salted_digest
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import way_in

@@ -40,8 +40,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.salts import CONTENT_SALT_BYTES
-from comity.protocol.sidecar import salt_in, with_salt
+from comity.protocol.sealing import CONTENT_SALT_BYTES
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     checked_part,
@@ -354,6 +353,8 @@ class AssetFolder:
         Raises:
             FileError, OSError: the disk refuses.
         """
+        from comity.protocol.sidecar import salt_in, with_salt
+
         if (sidecar := _sidecar_at(path)) is not None:
             if salt_in(sidecar) != salt:
                 self.write(sidecar_of(path), with_salt(sidecar, salt))
@@ -659,6 +660,8 @@ def read_whole(path: Path) -> ReadFile | SealedFile | None:
 
 def salt_beside(path: Path) -> bytes:
     """The salt of a version in clear; empty if it has none. Raises as `read_file`."""
+    from comity.protocol.sidecar import salt_in
+
     if (sidecar := _sidecar_at(path)) is not None:
         return salt_in(sidecar)
     file = read_file(salt_of(path), CONTENT_SALT_BYTES)

@@ -11,8 +11,7 @@ from typing import Any, BinaryIO, Final, TypeAlias
 
 from comity.node.client.key_forms import ciphers
 from comity.protocol.errors import DecodeError
-from comity.protocol.salts import CONTENT_SALT_BYTES
-from comity.protocol.sealing import ENDING, HEADING_BYTES_MAX, MAGIC, Heading, heading_in
+from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, HEADING_BYTES_MAX, MAGIC, Heading, heading_in
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
     Hashing,

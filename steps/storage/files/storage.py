@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.forms import DatasetForm
-from comity.protocol.salts import CONTENT_SALT_BYTES, salted
-from comity.protocol.sealing import MAGIC, Heading
+from comity.protocol.sealing import CONTENT_SALT_BYTES, MAGIC, Heading, salted
 from comity.protocol.sidecar import with_salt
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import groups_for, replaced_names
