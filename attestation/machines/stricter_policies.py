@@ -123,6 +123,19 @@ def stricter_since(
     )
 
 
+def would_withhold(
+    holdings: Holdings,
+    governance: Governance,
+    made: VerifiedRecord[Actuation],
+    intent: VerifiedRecord[Intent],
+) -> bool:
+    """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
+    outcomes = _outcomes(holdings, governance, made, intent, ())
+    obligations = [obligation for outcome in outcomes for obligation in _by_column(outcome, made)]
+    columns = _columns_outside(outcomes, made) | _no_longer_listed(governance, None, made, intent)
+    return bool(_refuses(outcomes) or obligations or columns)
+
+
 def _no_longer_listed(
     governance: Governance,
     earlier: Governance | None,

@@ -93,10 +93,13 @@ def needs_new_decision(held: HeldPermit) -> bool:
     )
 
 
-def is_stopped(core: Core, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether an unused permit needs a new decision before its time. False if records that it rests on are missing."""
+def why_not_begun(core: Core, intent: VerifiedRecord[Intent]) -> set[str]:
+    """The codes for which an unused permit needs a new decision before its time. Missing records are no cause."""
     permit = unused_permit(core, intent)
+    if permit is None:
+        return set()
     try:
-        return permit is not None and needs_new_decision(HeldPermit(core, intent, permit))
+        unmet = list(unmet_by(Request("start", core, permits=[HeldPermit(core, intent, permit)])))
     except Refused:
-        return False
+        return set()
+    return {one.cause.code for one in unmet if one.remedy is Remedy.NEW_DECISION}

@@ -56,12 +56,15 @@ def _state_after(ending: Unmet) -> Literal["declined", "outdated"]:
     return "declined" if ending.cause.code == "copy_declined" else "outdated"
 
 
-def copy_causes(request: Request[Literal["copy"]], unmet: Sequence[Unmet]) -> list[TermForm]:
+def copy_causes(
+    request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, has_copy: bool = False
+) -> list[TermForm]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
     ((_, made),) = request.versions
     if (ending := _ending(unmet)) is not None:
         state, reason = _state_after(ending), reason_of(ending)
-        return [copy_ended(made.body, request.receiver, state, reason, is_result=bool(request.results))]
+        ended = copy_ended(made.body, request.receiver, state, reason, is_result=bool(request.results))
+        return [replace(ended, message=reason) if has_copy else ended]
     first = (one for one in unmet if one.remedy is unmet[0].remedy)
     causes = (
         replace(one.cause, message=f"{one.cause.message}; {one.hint}") if one.hint else one.cause

@@ -99,10 +99,16 @@ TABLE: Final = (
         "check": "It passes no data on.",
         "voucher": "The carrier's result is a version of its own, and needs its own clearance.",
     }),
+    Row(versions.no_coalition_is_skipped, Remedy.NEW_VERSION, {
+        **_NO_RECEIVER, "look": "The rows stay in the organization.",
+    }),
     Row(versions.applied_lists_are_current, Remedy.OPERATOR, {
         **_NO_VERSION,
         **_because("The step that makes a list again may read a table that the list has filtered.", "read", "own_key"),
         **_because("The data stay in the organization.", "check", "extract", "rollback"),
+    }),
+    Row(versions.restore_is_confirmed, Remedy.OPERATOR, {
+        **_NO_RECEIVER, "look": "A restore outdates each result, by a row below.",
     }),
     Row(versions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because("No file leaves the store.", *_all_but("copy"))),
 

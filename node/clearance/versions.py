@@ -6,13 +6,19 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.attestation.machines.stricter_policies import would_withhold
 from comity.node.clearance.request import Request, Unmet, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
+from comity.node.facts.results import Made
 from comity.node.facts.sealing import must_be_sealed
+from comity.node.facts.unconfirmed import waiting
 from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
 from comity.node.messages.terms import cause_form
+from comity.protocol.execution import Intent
 
 _CHECK_FAILED: Final = "observation_failed"
 
@@ -65,6 +71,33 @@ def rules_withhold_no_more(request: Request[Use]) -> Iterator[Unmet]:
             yield Unmet(TermForm("copy_outdated", message=reason), core, made.body.asset)
 
 
+def no_coalition_is_skipped(request: Request[Use]) -> Iterator[Unmet]:
+    """A coalition that governs an asset has a record of the version, or has no reason to hold it back."""
+    for core, made in request.versions:
+        deciding = {holder.coalition for holder, _ in with_twins(core, made)}
+        for other in core.coalitions.present():
+            if other.coalition in deciding:
+                continue
+            if reason := _why_needed(other, core, made):
+                yield Unmet(TermForm("copy_outdated", message=reason), other, made.body.asset)
+
+
+def _why_needed(other: Core, core: Core, made: Made) -> str:
+    """Why a version of one coalition needs the decision of another one, which has no record of it."""
+    if not governs(other, made.body.asset):
+        return ""
+    later = (restore for restore in core.restored.read() if not restore.predates(made.record))
+    if any(restore.backup <= made.header.at for restore in later):
+        return f"it was made after the backup, and the restore has lost its record in {other.name}"
+    reason = f"{other.name} has never decided on it, and its rules would hold it back"
+    if any(bundle.policy.releases for bundle in other.policies):
+        return reason
+    intent = core.holdings.get(made.body.intent, Intent)
+    if intent is None:
+        return reason
+    return reason if would_withhold(other.holdings, governance_in(other), made, intent) else ""
+
+
 def applied_lists_are_current(request: Request[Use]) -> Iterator[Unmet]:
     """No list that has filtered a version is from before an unconfirmed restore, or from before audit mode."""
     for core, made in request.versions:
@@ -72,6 +105,17 @@ def applied_lists_are_current(request: Request[Use]) -> Iterator[Unmet]:
             require_lists_of_version(core, (twin for _, twin in with_twins(core, made)), made.header.realm)
         except Refused as refusal:
             yield Unmet.of(refusal, made.body.asset)
+
+
+def restore_is_confirmed(request: Request[Use]) -> Iterator[Unmet]:
+    """No version is from before an unconfirmed restore, in a coalition in which no partner keeps the lost records."""
+    restore = request.core.restored.unconfirmed()
+    if restore is None:
+        return
+    for core, made in request.records:
+        if core.is_alone and not restore.predates(made.record):
+            doubt = f"{core.name} may have changed its rules since, or invalidated this version"
+            yield Unmet.of(waiting(core, doubt, "materialize the asset again"), made.body.asset)
 
 
 def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[Unmet]:

@@ -315,6 +315,8 @@ class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     """Whether the intent may still be decided."""
     stopped: bool
     """Whether the intent is permitted, but no work may begin any more."""
+    lapsed: NotRequired[bool]
+    """Whether its unused permit has ended early, as by a change of rules. Its step has the members asked again."""
     replaced_by: str
     """The id of the intent with which the same run has asked anew for this work; empty if none is known here."""
     outdated: bool

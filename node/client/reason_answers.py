@@ -121,6 +121,9 @@ class BridgeRefusal(TypedDict):
     """The sentence that Dagster shows."""
     codes: list[str]
     """The codes of the causes."""
+    has_copy: NotRequired[bool]
+    """Only in the node's present answer about copies: whether these partners got one before. `at` is then the
+    time of the version."""
 
 
 class Reasons(TypedDict):

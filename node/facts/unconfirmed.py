@@ -24,7 +24,7 @@ def waiting(core: Core, doubt: str, renewal: str) -> Refused:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
     backup = next((each.backup for each in reversed(core.restored.read())), 0)
     said = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
-    hint = f"{renewal}, or have the operator confirm the lists and credentials: {core.restored.command}"
+    hint = f"{renewal}, or have the operator confirm the restore: {core.restored.command}"
     return Refused("restore_unconfirmed", said, 409, hint)
 
 

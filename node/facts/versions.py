@@ -175,7 +175,7 @@ def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None
     names = first_of([*map(column_as_written, columns)])
     return (
         f"{slot} was made under an earlier policy, and the policy in force withholds some of its columns. Nobody reads"
-        f" it until {made.member} makes it again. The columns are: {names}"
+        f" it in this coalition until {made.member} makes it again. The columns are: {names}"
     )
 
 

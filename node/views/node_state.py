@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from comity import __version__
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.machines.pursuit import UNDECIDED
-from comity.node.clearance.clearing import is_stopped
+from comity.node.clearance.clearing import why_not_begun
 from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
 from comity.node.client.problems import Refused, not_found
@@ -379,10 +379,12 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
     """
     record = _held(core, intent_id, "intent", Intent)
     known, pursued = _known(core, record)
+    barriers = why_not_begun(core, record)
     shown: IntentDetails = {
         **intent_row(core, record),
         "open": is_open(core, record),
-        "stopped": is_stopped(core, record),
+        "stopped": "adverse_held" in barriers,
+        "lapsed": bool(barriers - {"adverse_held"}),
         "replaced_by": replaced_by(core, record),
         "outdated": is_outdated(core, record),
         "body": plain(record.body),

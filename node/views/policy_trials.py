@@ -284,7 +284,8 @@ def _outdated(core: Core, governance: Governance, head: Head) -> OutdatedAsset |
     copied = [
         member
         for member in governance.epoch.members
-        if released(core.holdings, made, member) is not None
+        if member != made.member
+        and released(core.holdings, made, member) is not None
         and lacking(core.holdings, governance, made, member, core.clock.now()).withheld
     ]
     intent = core.holdings.get(made.body.intent, Intent) if withheld or copied else None

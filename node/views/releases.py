@@ -105,35 +105,39 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
 def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
     asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
-    if made.member != core.identity.member:
+    if made.member != core.identity.member or asked is None:
         return []
     waiting = {
         to for holder, twin in with_twins(core, made) for to in recipients_waited_for(holder.holdings, twin)
     }
     recipients = {to for to in waiting if not is_copied(core, made, to)}
     recipients |= core.coalitions.held_back.get((asset, made.body.partition), set())
-    lacks: list[TermForm] = []
+    causes: dict[bool, list[TermForm]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for to in sorted(recipients or {member for _, member, _ in _lacking(core, {asset: made})}):
         if not has_releases and any(holder is not core for holder, _ in sharing(core, made, to)):
             # The receiver's coalition shows it, and commands name that one.
             continue
-        request = copy_request(core, made, to)
+        request, has_copy = copy_request(core, made, to), is_copied(core, made, to)
         unmet = list(unmet_by(request))
-        lacks += copy_causes(request, unmet)
-        if not unmet and not is_copied(core, made, to):
-            lacks.append(copy_due(is_result=bool(request.results)))
-    if not lacks or asked is None:
-        return []
-    reasons = "; ".join(sorted({term.message for term in lacks}))
+        causes[has_copy] += copy_causes(request, unmet, has_copy=has_copy)
+        if not unmet and not has_copy:
+            causes[has_copy].append(copy_due(is_result=bool(request.results)))
+    states = {
+        False: "is written, and some or all partners get no copy of it",
+        True: "was copied, and some or all partners get no further copy or key of it",
+    }
     return [
         {
             "at": made.header.at,
             "run": asked.body.run.run,
             "step": asked.body.run.step,
-            "message": f"{asset} is written, and some or all partners get no copy of it: {reasons}",
-            "codes": copy_codes(lacks),
+            "message": f"{asset} {states[has_copy]}: {'; '.join(sorted({term.message for term in terms}))}",
+            "codes": copy_codes(terms),
+            "has_copy": has_copy,
         }
+        for has_copy, terms in causes.items()
+        if terms
     ]
 
 

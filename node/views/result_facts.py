@@ -18,7 +18,7 @@ from comity.node.facts.entitlements import author_of, credentials_for
 from comity.node.facts.looks import classes_to_look
 from comity.node.facts.results import Made
 from comity.node.facts.targets import target_of
-from comity.node.facts.versions import held_version
+from comity.node.facts.versions import held_version, with_twins
 from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.views import request_words as words
@@ -82,14 +82,18 @@ def _guessable(core: Core, made: Made) -> Iterator[str]:
         yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
 
 
-def _everybody(core: Core) -> str:
+def _everybody(core: Core, made: Made) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
-    others = words.row(sorted(core.holdings.epoch.members.keys() - {core.identity.member}))
+    members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
+    others = words.row(sorted(members - {core.identity.member}))
     return f"other member (now {others or 'none'})"
 
 
 def _recipient(core: Core, result: Result) -> str:
-    who, lacks = f"Every {_everybody(core)}" if result.to == EVERYBODY else result.to, result.lacks
+    who, lacks = (
+        f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to,
+        result.lacks,
+    )
     missing = [*(f"an approval in the role {words.name(each)}" for each in lacks.approvals)]
     missing += (f"the agreement of {each}" for each in lacks.owners)
     if result.state == "waiting" and not missing:
@@ -127,7 +131,7 @@ def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:
     copies = [
         {
             "to": each.to,
-            "named": f"every {_everybody(core)}" if each.to == EVERYBODY else each.to,
+            "named": f"every {_everybody(core, made)}" if each.to == EVERYBODY else each.to,
             "state": each.state,
             "lacks": each.lacks.approvals,
             "answers": [

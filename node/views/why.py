@@ -201,10 +201,10 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         # The bridge may refuse something in the second of the intent.
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
-        told = _refusals_of(core, lambda form: asked.name in form.assets, since)
+        told = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
         if newest is None:
             return told
-        held = copies_lacking(core, newest)
+        held = [_as_first_told(answer, told) for answer in copies_lacking(core, newest)]
         # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
         of_store = [refusal for refusal in told if refusal["codes"] == ["copy_undecided"] and not held]
         failures = [
@@ -638,6 +638,22 @@ def _why_discarded(core: Core, made: AnyRecord) -> list[Term]:
     if made.header.outcome != "staged":
         return []
     return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]
+
+
+def _is_about(core: Core, form: RefusalForm, asked: Asked) -> bool:
+    """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
+    if asked.name not in form.assets:
+        return False
+    if not asked.partition:
+        return True
+    of_run = core.store.get(core.store.asking(core.coalition, run=form.run))
+    return not of_run or any(_makes(record, asked.name, asked.partition) for record in of_run)
+
+
+def _as_first_told(answer: BridgeRefusal, told: Iterable[BridgeRefusal]) -> BridgeRefusal:
+    """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
+    reasons = answer["message"].partition(": ")[2]
+    return next((refusal for refusal in told if refusal["message"].endswith(f": {reasons}")), answer)
 
 
 def _refusals_of(core: Core, concerns: Callable[[RefusalForm], bool], since: int = 0) -> list[BridgeRefusal]:

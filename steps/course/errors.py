@@ -101,7 +101,7 @@ class StepDeferred(StepError):
 
 
 class InputMissing(StepError):
-    """An input has no version, or its file is missing. It may still be written, so a retry may help."""
+    """An input has no version that today's policy admits, or its file is missing. A new version may come, so retry."""
 
 
 class NodeUnavailable(StepError):

@@ -331,11 +331,12 @@ class Step:
             return
         client = self._course.client
         with contextlib.suppress(NodeError):
-            given = store.copy_if_due(
-                lambda: client, client.governed_assets().member, place.asset.slot, version
-            ).given
-            if given is not None:
-                log.warning("Comity: %s", given.in_words())
+            member = client.governed_assets().member
+            copied = store.copy_if_due(lambda: client, member, place.asset.slot, version)
+            if copied.given is not None:
+                log.warning("Comity: %s", copied.given.in_words())
+            for cause in copied.refused:
+                log.warning("Comity: some or all partners get no copy of %s: %s", place.name, cause.message)
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)

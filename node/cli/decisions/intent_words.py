@@ -183,7 +183,7 @@ def say_intent(out: Console, said: IntentDetails) -> None:
     """Print one intent: who asks for what, its standing, and what is missing."""
     from comity.node.messages.sentences import STANDINGS
 
-    meaning = STANDINGS.get("stopped" if said.get("stopped") else said["standing"], "")
+    meaning = STANDINGS.get("stopped" if cannot_begin(said) else said["standing"], "")
     out.print(
         f"Intent {said['intent']} of {said['member']}: {said['standing']}"
         + (f" ({meaning})" if meaning else "")
@@ -389,3 +389,8 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
                 out.print(f"    {need['deed']}")
         if each["goes_on_by_itself"]:
             out.print("  continues by itself")
+
+
+def cannot_begin(intent: IntentDetails) -> bool:
+    """Return whether an intent is permitted, and the node would refuse its start."""
+    return bool(intent.get("stopped") or intent.get("lapsed"))

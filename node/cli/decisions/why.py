@@ -15,6 +15,7 @@ from comity.node.cli.decisions.decision_workings import say_lines
 from comity.node.cli.decisions.intent_words import (
     VOTES,
     because_open,
+    cannot_begin,
     declared_for,
     say_ways,
     slots_of,
@@ -273,7 +274,11 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
 def _said_by_bridge(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
     if is_of_copy(refusal):
-        return "A copy for partners was withheld"
+        return (
+            "The node holds back a version that was written"
+            if "has_copy" in refusal
+            else "A copy for partners was withheld"
+        )
     if not refusal["step"]:
         return "Refused before its first step"
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
@@ -402,8 +407,8 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
 
     asked, decided = each["intent"], each["decision"]
     standing: str = asked["standing"]
-    of_permit = standing == "permitted" and decided is not None and not asked["stopped"]
-    words = STANDINGS.get("stopped" if asked["stopped"] else standing, "")
+    of_permit = standing == "permitted" and decided is not None and not cannot_begin(asked)
+    words = STANDINGS.get("stopped" if cannot_begin(asked) else standing, "")
     meaning = came_of(each, found["now"]) if of_permit else words
     if standing == "refused" and decided is not None and decided["outcome"] == "defer":
         standing, meaning = "left out", "its permit covers only other outputs; run the step again later"
@@ -428,7 +433,7 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     written = [
         row for row in each.get("written", ()) if found["what"] != "asset" or row["asset"] == found["name"]
     ]
-    if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
+    if decided is not None and standing in STANDINGS_OPEN and not cannot_begin(asked) and not each["work"]:
         out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
     elif decided is not None:
         say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written)
@@ -579,7 +584,7 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
 
 def _say_unfinished(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
-    if _is_unfinished(each) and not each["intent"]["stopped"]:
+    if _is_unfinished(each) and not cannot_begin(each["intent"]):
         out.print(
             "  no result is recorded: the step failed, for the reason above"
             if has_failed
@@ -587,7 +592,7 @@ def _say_unfinished(out: Console, each: ReasonIntent, found: Reasons, *, has_fai
             " step again"
         )
     decided = each["decision"]
-    if decided is None or decided["kind"] != "permit" or each["work"] or each["intent"]["stopped"]:
+    if decided is None or decided["kind"] != "permit" or each["work"] or cannot_begin(each["intent"]):
         return
     if each["intent"]["standing"] in STANDINGS_OPEN:
         return

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.intent_words import MODES, because, declared_for
+from comity.node.cli.decisions.intent_words import MODES, because, cannot_begin, declared_for
 from comity.node.cli.terminal.words import slot_of, term
 from comity.protocol.spelling import column_as_written
 from comity.protocol.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
@@ -153,7 +153,10 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
     if found["actuation"] and not found["governed"] and not any(map(_has_sources, told)):
         notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(found["refused"]):
-        notes.append("A copy for partners was withheld.")
+        has_copy = all(refusal.get("has_copy") for refusal in found["refused"] if refusal not in failures)
+        notes.append(
+            "Partners get no further copy or key." if has_copy else "A copy for partners was withheld."
+        )
     return replace(verdict, notes=tuple(notes))
 
 
@@ -296,8 +299,8 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         return _written(verdict, version)
     if failures := failures_of(each, found["refused"]):
         return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
-    if asked["stopped"] or each["work"]:
-        return replace(verdict, state=State.BARRED if asked["stopped"] else State.BEGUN)
+    if cannot_begin(asked) or each["work"]:
+        return replace(verdict, state=State.BARRED if cannot_begin(asked) else State.BEGUN)
     return replace(verdict, state=State.LAPSED if found["now"] >= decided["expires"] else State.PERMITTED)
 
 

@@ -169,7 +169,9 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
         out.print("Then:")
         out.print(f"  comity node doctor --home {hand.home.word}")
         out.print(f"  comity node start --home {hand.home.word}")
-        out.print("Make the undone changes again. Then confirm the lists and credentials that still wait:")
+        out.print(
+            "Make the undone changes again. Then confirm the lists, credentials, copies and keys that wait:"
+        )
         out.print(f"  {confirming(hand.home)}")
 
     show(value, as_json, say)
@@ -190,6 +192,7 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
         said = "Confirmed: the lists and credentials that waited count again."
     elif is_new:
         said = "Confirmed. No list or credential was waiting."
+    said += " Partners get copies and keys under the present rules." * is_new
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
     show_lines(value, as_json, said)
 

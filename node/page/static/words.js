@@ -44,12 +44,12 @@ export function stands(said) {
     return el("p", { class: "who" }, badge("away", "outdated"), ` ${state} Data that it reads have a newer version, and this request does not cover that version.`);
   }
   if (inPart(said)) return el("p", { class: "who" }, badge("restrict"), " The organizations have allowed a part of it.");
-  const { standing, stopped } = said;
-  return el("p", { class: "who" }, badge(standing), " ", STANDINGS.get(stopped ? "stopped" : standing) || "");
+  const { standing, stopped, lapsed } = said;
+  return el("p", { class: "who" }, badge(standing), " ", STANDINGS.get(stopped || lapsed ? "stopped" : standing) || "");
 }
 
 /** Whether a part of a request is allowed. */
-const inPart = ({ standing, stopped, outcome }) => standing === "permitted" && !stopped && outcome === "restrict";
+const inPart = ({ standing, stopped, lapsed, outcome }) => standing === "permitted" && !stopped && !lapsed && outcome === "restrict";
 
 /** Why a request stands there, and what it needs. */
 export function because(asked) {

@@ -12,7 +12,7 @@ from typing import get_args
 import msgspec
 import pytest
 
-from cleared_clinic import HOME_RULES, ClearedClinic, at_home
+from cleared_clinic import HOME_RULES, ClearedClinic, at_home, release
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.clearance.request import Use
 from comity.node.clearance.table import TABLE
@@ -20,7 +20,7 @@ from comity.node.client.forms import CheckForm, VerificationForm
 from comity.node.home.home import Home
 from comity.protocol.sealing import recipient_statement
 from older_stores import sql
-from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, restore, studies
+from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore, studies
 
 pytestmark = pytest.mark.xdist_group("cells")
 
@@ -50,11 +50,12 @@ permit_is_of_this_epoch     +    +     +    -       -           -      -    -   
 quorum_stands               +    +     +    -       -           -      +    -       +       +        -     +      +           -
 owners_have_the_same_rules  +    +     +    -       -           -      -    -       +       +        -     +      -           -
 nothing_is_adverse          +    +     +    -       -           -      +    -       +       +        -     -      +           -
+restore_is_confirmed        +    +     -    -       -           -      -    -       -       +        -     +      -           -
 permit_is_not_expired       +    +     +    -       -           +      +    -       +       +        -     +      +           -
 work_may_go_on              +    +     +    -       -           -      +    -       +       +        -     +      +           -
 coalitions_are_open         -    -     -    -       -           -      -    -       -       -        -     -      -           -
 lineage_holds               -    -     -    -       -           +      -    -       -       -        +     +      -           -
-a_restore_is_not_confirmed  +    +     -    +       -           -      -    -       -       +        +     +      -           -
+no_coalition_is_skipped     +    +     -    +       -           +      +    -       +       +        +     +      -           -
 """  # noqa: E501
 COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
 EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
@@ -132,6 +133,16 @@ def rules_withhold_no_more(clinic):
     masked = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
     rules = HOME_RULES + "".join(on(asset, masked) for asset in ("regional", "result", "spare"))
     yield from _under_other_rules(clinic, at_home(), rules)
+
+
+def no_coalition_is_skipped(clinic):
+    """The clinic founds one more coalition, whose policy has releases. The agent has no credential in it."""
+    clinic.here.found(
+        "later", [clinic.north], policy({"*/regional": "kept", "*/result": "kept"}, more=release("kept"))
+    )
+    clinic.meet()
+    yield
+    clinic.change("later", [clinic.north], policy({"*/other": "kept"}))
 
 
 def applied_lists_are_current(clinic):
@@ -247,8 +258,8 @@ def coalitions_are_open(clinic):
     clinic.restart()
 
 
-def a_restore_is_not_confirmed(clinic):
-    """The list is from before the restore, and so are the credentials of the officer and the agent."""
+def restore_is_confirmed(clinic):
+    """The list is from before the restore, and so are the credentials of people and agents. Own permits end."""
     data = clinic.store.base.rename(clinic.here.place / "data")
     restore(clinic.here, clinic.north, backup(clinic.north))
     data.rename(clinic.store.base)

@@ -20,8 +20,8 @@ from comity.node.core.worker import Worker
 from comity.protocol.errors import LocalProtocolError
 from nodes import still
 from scripted import _CODE, make
-from sealed_study import RELEASED, Study
-from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
+from sealed_study import CLEAR, RELEASED, SEALED, Study
+from studies import BASE, INSTITUTE, NORTH, REFUSED, backup, eventually, on, policy, restore, studies
 from world import FOUR, World
 
 CLASSES = {"*/released": "released", "*/**": "open"}
@@ -164,12 +164,75 @@ def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_versi
         key = ("--key", officer.key, "--credential", officer.credential, "--coalition", "home")
         for number in (1, 2):
             study.release(number)
+            facts = north.comity("release", "show", "released", "--coalition", "home")["facts"]
+            assert f"(now {INSTITUTE})" in str(facts)
             north.comity("release", "approve", "released", "--yes", *key)
             study.of(north)["store"].copy_approved(north.bridge)
             copied = north.version("released", "study")["actuation"]
             study.release(9)
             assert study.pool().days[0] == number
             assert study.institute.version("pooled")["inputs"] == [copied]
+
+
+def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
+    with studies() as here:
+        study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        north = study.north
+        here.found("home", [north], CLEAR)
+        here.found("study", [north, study.institute], SEALED)
+        backup(north)
+        study.release()
+        file = backup(north)
+        study.pool()
+        here.change("home", [north], CLEAR, obliges("fixed(columns=name)"))
+        with pytest.raises(comity.ReadRefused, match="holds it back"):
+            study.pool()
+        first, heading, message, *_ = north.says("why", "released", "--coalition", "study").splitlines()
+        assert first.endswith("Partners get no further copy or key.")
+        assert "withheld" not in heading
+        assert "was copied, and" in message
+
+        restore(here, north, file)
+        for member in (north, study.institute):
+            here.until_all(member, "study")
+        with pytest.raises(comity.ReadRefused, match="holds it back"):
+            study.pool()
+        assert "restore --confirm" in north.says("why", "released")
+        north.comity("node", "restore", "--confirm")
+        assert len(study.pool()) == 3
+
+
+def test_a_version_that_comes_back_from_a_partner_does_not_skip_the_rules_at_home():
+    with studies() as here:
+        study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        north = study.north
+        here.found("home", [north], CLEAR)
+        here.found("study", [north, study.institute], SEALED)
+        file = backup(north)
+        study.release()
+        study.pool()
+        restore(here, north, file)
+        north.comity("node", "restore", "--confirm")
+        for member in (north, study.institute):
+            here.until_all(member, "study")
+        with pytest.raises(comity.ReadRefused, match="holds it back"):
+            study.pool()
+        study.release(2)
+        assert study.pool().days[0] == 2
+
+
+def test_a_coalition_that_is_founded_later_stops_keys_only_if_its_rules_withhold_something():
+    with studies() as here:
+        study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        here.found("study", [study.north, study.institute], SEALED)
+        backup(study.north)
+        study.release()
+        here.found("home", [study.north], CLEAR)
+        here.until_all(study.institute, "study")
+        assert len(study.pool()) == 3
+        here.change("home", [study.north], CLEAR, obliges("fixed(columns=name)"))
+        with pytest.raises(comity.ReadRefused, match="holds it back"):
+            study.pool()
 
 
 def test_the_specification_has_the_table():
