@@ -14,6 +14,7 @@ from audited import asked_again, month, rows_of, run, signed_again, until
 from comity.node.audit import first_form, page, report, sources
 from comity.node.audit.log_writing import LogWriter
 from comity.node.audit.requests import Matter
+from comity.node.audit.rows import Row, in_words
 from comity.node.client import OutputForm, VerificationForm
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.toml_values import date_of
@@ -224,3 +225,15 @@ def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() ->
         assert {"revoked node_certificate", "failed actuation"} <= {*found_in(report_of("study", "failed"))}
         north.comity("verification", "withdraw", said.verification, *study)
         assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
+
+
+def test_a_request_without_votes_is_not_called_deferred():
+    facts = {
+        "at": "",
+        "outcome": "defer",
+        "asset": "clinic.example/table",
+        "member": "clinic.example",
+        "record": "",
+    }
+    assert "holds no vote" in in_words(Row(**facts))
+    assert "was deferred" in in_words(Row(**facts, votes=("clinic.example: defer",)))

@@ -16,6 +16,7 @@ from comity.node.clearance.request import Request, Use
 from comity.node.clearance.table import TABLE
 from comity.node.client import NodeError, StartForm
 from comity.node.client.forms import VerificationForm
+from comity.node.clock import SystemClock
 from comity.node.core.worker import Worker
 from comity.protocol.errors import LocalProtocolError
 from nodes import still
@@ -127,11 +128,28 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     (tmp_path / "own.cedar").write_text(BASE + obliges("fixed(columns=ward)"))
     institute.comity("owner-policy", "publish", "--consent", "*=live", "--rules", tmp_path / "own.cedar")
     eventually(lambda: north.records("study", "owner_policy"))
+    shown = north.comity("intent", "show", permitted.intent)
+    assert (shown["stopped"], shown["lapsed"]) == (False, True)
     with pytest.raises(NodeError, match=f"rules of the owner {INSTITUTE} have changed"):
         north.bridge.start(StartForm(permitted.intent, "summary"))
     count(options)
     assert not (tmp_path / "exchange").exists()
     assert "now ask to" in north.says("why", "released")
+
+
+def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_shared_location():
+    with studies() as here:
+        study = Study(here, here.member(NORTH), here.member(INSTITUTE))
+        only_institute = f'[[releases]]\ndata_class = "released"\nrecipients = ["{INSTITUTE}"]\n'
+        here.found("study", [study.north, study.institute], policy(CLASSES, more=only_institute))
+        table, made = pd.DataFrame({"days": [3]}), SystemClock().now()
+        make(comity.Asset("released", partition="a"), table, **study.of(study.north))
+        assert "remove the copy" not in study.north.says("node", "doctor", status=None)
+        eventually(lambda: SystemClock().now() > made + 1)
+        (outage := here.place / "outage").touch()
+        with pytest.raises(comity.WriteRefused):
+            make(comity.Asset("released", partition="b"), table, **study.of(study.north, exchange=outage))
+        assert study.north.comity("why", "released@a")["refused"] == []
 
 
 def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
