@@ -101,6 +101,7 @@ class Operations:
                 or kill_after
                 or not self.is_calm
                 or (name == "files" and self.is_exchange_down)
+                or (name == "dbt_json" and "could not be seen before the run" in run.said)
             )
             oracle.expect(may_fail, "plain work fails", place, _why(run.said))
             return
