@@ -93,7 +93,7 @@ CHANGES: Final = {
         ),
     ),
 }
-"""What changes for the people of a coalition that upgrades to an edition, without any change of its policies."""
+"""The changes that a coalition notices when it upgrades to an edition, and keeps its policies."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -222,30 +222,33 @@ def lacking(
     # A version is also released as what its asset is today.
     today = (rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(made.body.asset)))
     classes = tuple(sorted({*state.data_classes, *today}))
-    found = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
+    terms = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
     heard = [
-        each
-        for each in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
-        if _is_for(each, member)
+        record
+        for record in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
+        if _is_for(record, member)
     ]
-    people = (each.authority for each in heard if each.role == "subject")
-    approved = {name for each in people for name in _classes(holdings, governance, each, made, t)}
-    approved -= set(found.each_version)
-    for each, given in answers(holdings, governance, made, member, t) if found.each_version else ():
-        approved.update(given if each.body.claim == RELEASED_TO else ())
-    agreed = {each.member for each in heard if _is_of_organization(governance, each)}
+    people = (record.authority for record in heard if record.role == "subject")
+    approved = {name for person in people for name in _classes(holdings, governance, person, made, t)}
+    approved -= set(terms.each_version)
+    for record, given in answers(holdings, governance, made, member, t) if terms.each_version else ():
+        approved.update(given if record.body.claim == RELEASED_TO else ())
+    agreed = {record.member for record in heard if _is_of_organization(governance, record)}
     transitions = _transitions(holdings, made.body.asset, state.purpose, t)
-    agreed |= {each.member for each in transitions if each.body.type == "release"} | {made.member, member}
+    agreed |= {record.member for record in transitions if record.body.type == "release"} | {
+        made.member,
+        member,
+    }
     return Lacking(
-        withheld=found.withheld,
-        approvals=tuple(name for name in found.approvals if name not in approved),
+        withheld=terms.withheld,
+        approvals=tuple(name for name in terms.approvals if name not in approved),
         owners=tuple(
             owner
             for owner in state.owners
             if owner not in agreed and was_member(governance.epochs.values(), owner)
         ),
-        needed=found.approvals,
-        each_version=found.each_version,
+        needed=terms.approvals,
+        each_version=terms.each_version,
     )
 
 

@@ -60,13 +60,13 @@ def columns_withheld(
     epoch = holdings.epochs.get(permit.body.epoch) if permit is not None else None
     if epoch is not None and set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}:
         return ()
-    found = _withheld(holdings, governance, made, intent)
-    before = holdings.governance_at(epoch) if found and epoch is not None else None
+    withheld = _withheld(holdings, governance, made, intent)
+    before = holdings.governance_at(epoch) if withheld and epoch is not None else None
     if before is not None:
         # The rules may read facts that are not known here. Then both policies withhold the column, and the same step
         # would get it again.
-        found -= _withheld(holdings, before, made, intent)
-    return tuple(name for name in made.body.content.columns if name in found)
+        withheld -= _withheld(holdings, before, made, intent)
+    return tuple(name for name in made.body.content.columns if name in withheld)
 
 
 def _withheld(

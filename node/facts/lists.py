@@ -34,11 +34,20 @@ def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: st
 def applied_to(core: Core, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
     states = (state for made in versions if (state := made.header.governance) is not None)
-    return [each for state in states if core.identity.member in state.owners for each in state.restrictions]
+    return [
+        restriction
+        for state in states
+        if core.identity.member in state.owners
+        for restriction in state.restrictions
+    ]
 
 
 def lists_named(core: Core, obligations: Iterable[Obligation | TermForm]) -> set[str]:
-    return {asset_id(core, str(each.parameters.get("list"))) for each in obligations if each.code in LISTS}
+    return {
+        asset_id(core, str(obligation.parameters.get("list")))
+        for obligation in obligations
+        if obligation.code in LISTS
+    }
 
 
 def unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
@@ -69,9 +78,9 @@ def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
     """
     for asset in unrecorded(core, lists, realm)[:1]:
         name, is_on = named_here(core, asset), core.observed().covers(asset)
-        said = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
+        message = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
         first = f"run `comity observe end {word(name)}`, and " * is_on
-        raise Refused("input_without_lineage", said, 409, f"{first}materialize {name} again")
+        raise Refused("input_without_lineage", message, 409, f"{first}materialize {name} again")
     restore = core.restored.unconfirmed()
     if restore is None:
         return

@@ -137,19 +137,19 @@ def approvals_of(core: Core, made: Made, to: str) -> list[VerifiedRecord[Observa
 
 def why_outdated(core: Core, made: Made, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
-    records, found = with_twins(core, made), set[str]()
-    for each, twin in records:
-        if reason := _changed(each, twin) or _list_changed(each, twin, found):
+    records, lists_seen = with_twins(core, made), set[str]()
+    for holder, twin in records:
+        if reason := _changed(holder, twin) or _list_changed(holder, twin, lists_seen):
             return reason
-        if any(lacks.withheld for lacks in lacking_for(each, twin, to).values()):
+        if any(lacks.withheld for lacks in lacking_for(holder, twin, to).values()):
             return "no release gives it to everybody who would get it"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
-    for name in sorted({name for _, twin in records for name in _lists(twin)} - found):
+    for name in sorted({name for _, twin in records for name in _lists(twin)} - lists_seen):
         permit = core.holdings.get(made.body.permit, Permit)
         newest = _newest(core, asset_id(core, name), made.header.realm)
-        if any(permit is None or each.header.at >= permit.body.t for _, each in newest):
+        if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
             return f"the list {name} has changed since it was permitted"
-        if any(was_in_audit_mode(*each) for each in newest):
+        if any(was_in_audit_mode(*record) for record in newest):
             return f"the list {name} may have changed in audit mode since it was permitted"
     return ""
 

@@ -39,9 +39,11 @@ def seals(core: Core, asset: str, state: GovernanceState | None) -> bool:
 
 def must_be_sealed(core: Core, made: Made) -> bool:
     """Whether a policy in force seals a version, in any coalition that has a record of it."""
-    if not any(bundle.policy.sealed for each in core.coalitions for bundle in each.policies):
+    if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
         return False
-    return any(seals(each, made.body.asset, twin.header.governance) for each, twin in with_twins(core, made))
+    return any(
+        seals(holder, made.body.asset, twin.header.governance) for holder, twin in with_twins(core, made)
+    )
 
 
 def is_sealed(core: Core, made: Made) -> bool:

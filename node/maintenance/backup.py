@@ -169,7 +169,7 @@ def _backup_of(name: str) -> str:
 
 def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
     """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
-    stores = {each.store.name: each.store_at(config.store) for each in home.coalitions()}
+    stores = {place.store.name: place.store_at(config.store) for place in home.coalitions()}
     others = {name: path for name, path in _present(home, "database").items() if not name.startswith("store")}
     return [(name, path) for name, path in (others | stores).items() if path.exists()]
 

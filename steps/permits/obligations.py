@@ -184,7 +184,7 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
 
 
 def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
-    """Of the obligations for the same columns, the one with the largest number."""
+    """The obligation with the largest number, among those for the same columns."""
     largest = {(obliged.code, *obliged.columns): obliged for obliged in sorted(obligations)}
     return sorted(largest.values())
 

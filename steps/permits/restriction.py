@@ -95,10 +95,12 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
         frame: Any = value
         check_names(list(frame.columns), recorded=False)
         names = list(frame.columns)
-        tested = (each.column for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
+        tested = (
+            obliged.column for obliged in changes_of_columns(names, permitted) if obliged.code in CONDITIONS
+        )
         wanted = {
             *permitted.allowed(names),
-            *(name for each in groups_for(names, permitted) for name in each.columns),
+            *(name for obliged in groups_for(names, permitted) for name in obliged.columns),
             *tested,
         }
         dropped = [name for name in names if name not in wanted]

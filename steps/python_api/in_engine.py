@@ -87,8 +87,8 @@ class InEngine(Place):
                 "not_a_table", "it has writes_itself=True, so the block writes its table, and not Comity"
             )
         if not isinstance(value, Query) and not is_batch_frame(value):
-            said = f"{self._table} takes a comity.Query, and not {with_article(type(value).__name__)}"
-            raise unwritable("not_a_table", f"{said}. To store a data frame, give the asset load and save")
+            message = f"{self._table} takes a comity.Query, and not {with_article(type(value).__name__)}"
+            raise unwritable("not_a_table", f"{message}. To store a data frame, give the asset load and save")
         return value
 
     def write(self, course: Course, table: object) -> None:

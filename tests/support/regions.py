@@ -49,13 +49,13 @@ def answer_of(member: Organization, request: AskVoucherFrame, now: int) -> Answe
     """What a member's node answers a carrier."""
     member.holdings.admit(map(decode_record, request.records))
     count = sum(len(crossing.versions) for crossing in request.crossings)
-    said = decline_of(member.holdings, request.statement, request.crossings, now) or word_on(
+    reply = decline_of(member.holdings, request.statement, request.crossings, now) or word_on(
         member.node, request.statement, count, now
     )
     return (
-        said
-        if isinstance(said, DeclineFrame)
-        else RecordsFrame((said.encoded(), member.certificate.encoded()))
+        reply
+        if isinstance(reply, DeclineFrame)
+        else RecordsFrame((reply.encoded(), member.certificate.encoded()))
     )
 
 

@@ -272,7 +272,7 @@ def documented(pages: str) -> set[str]:
     """The Python names of pages, and what is asked of them: `comity.node.client.NodeClient().status`.
 
     A module of which pages import something offers its `__all__`, too. Every public member of a class may be asked
-    for. Of the result of a function, only the members count that the code on the pages uses. Names such as
+    for. A function's result counts only with the members that the code on the pages uses. Names such as
     `comity.step` need no import.
     """
     code = "\n".join(re.findall(r"```python\n(.*?)```", pages, re.DOTALL))
@@ -307,7 +307,7 @@ def _offered(names: set[str]) -> set[str]:
 
 
 def python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
-    """What names are called with. Those that are gone are left out.
+    """The parameters of names. Those that are gone are left out.
 
     A method that takes `*args` for its overloads has the first that serves the old surface, otherwise its first.
     """
@@ -346,7 +346,7 @@ def _given(value: Any) -> Any:
 
 
 def _members(of: Any) -> set[str]:
-    """What classes of ours say that an instance has, and what their `__init__` gives it."""
+    """The attributes that our classes declare, or set in `__init__`."""
     ours = [each for each in getattr(of, "__mro__", ()) if each.__module__.partition(".")[0] == "comity"]
     names = {name for each in ours for name in (*vars(each), *getattr(each, "__annotations__", ()))}
     for kind in ours:

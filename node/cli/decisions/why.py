@@ -237,7 +237,7 @@ def _say_why(
     told, is_current = found["intents"], "realm" in found
     if found["what"] == "asset":
         meant = intents_meant(found) if is_current else []
-        told = meant if meant and not full else [of_asset(each, found["name"]) for each in told]
+        told = meant if meant and not full else [of_asset(request, found["name"]) for request in told]
         if found.get("column") and meant and not found["observed"]:
             _say_column(out, found, meant[-1])
         _say_asset(out, found, full=full)
@@ -248,8 +248,8 @@ def _say_why(
     _say_refused(out, found["refused"], [] if printed is None else printed)
     for step in found["unasked"]:
         _say_unasked(out, step)
-    for each in told:
-        _say_told(out, each, found, full=full)
+    for request in told:
+        _say_told(out, request, found, full=full)
     if found["intents_more"]:
         out.print(f"{found['intents_more']} older intents are not shown.")
 

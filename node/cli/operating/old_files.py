@@ -35,10 +35,10 @@ def delete_old_files(at: Here, store: Path, *, yes: bool) -> None:
     client, own = hand.bridge(), hand.config().member
     with work(f"looking for the {thing}s", as_json=at.as_json):
         old = {key_of(each): each for each in client.out_of_date("store")}
-        found = _look_in(store.absolute(), client, old)
-    due = [each for each in found if not each.doubt and (each.places() or not each.version.is_deleted)]
+        old_files = _look_in(store.absolute(), client, old)
+    due = [each for each in old_files if not each.doubt and (each.places() or not each.version.is_deleted)]
     elsewhere = {key for key, each in old.items() if not each.is_deleted} - {
-        key_of(each.version) for each in found
+        key_of(each.version) for each in old_files
     }
     value: dict[str, Any] = {
         "versions": [
@@ -46,7 +46,7 @@ def delete_old_files(at: Here, store: Path, *, yes: bool) -> None:
             for each in due
             for v in [each.version]
         ],
-        "left": [each.doubt for each in found if each.doubt],
+        "left": [each.doubt for each in old_files if each.doubt],
         "elsewhere": sorted({asset for asset, *_ in elsewhere}),
         "removed": False,
     }

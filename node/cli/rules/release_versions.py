@@ -38,10 +38,10 @@ def chosen(
     ]
     # A version that has its approvals here may still wait for another coalition, or for the operator.
     answerable = (row for row in fits if "approved" in states or not row["record"])
-    found = {(row.get("partition"), row["to"]): row for row in answerable if row["state"] in states}
+    by_recipient = {(row.get("partition"), row["to"]): row for row in answerable if row["state"] in states}
     if version and len({row.get("version") for row in fits}) > 1:
         raise ConfigError(f"several ids begin with {version}: give more digits")
-    if not found:
+    if not by_recipient:
         why = [f"{in_words(row)} is {row['state']}: {what_next(row)}" for row in fits[-1:]]
         raise ConfigError(
             "nothing was signed, because "
@@ -52,7 +52,7 @@ def chosen(
             )
         )
     # The first shows whether a signature helps, so it is one that lacks the most.
-    return sorted(found.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
+    return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
 
 def confirm(at: Signer, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:

@@ -118,9 +118,9 @@ def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obli
         if unrecorded(core, (name for some in names.values() for name in some), realm):
             require_lists(core, lists_named(core, obligations) - names.keys(), realm)
         return
-    slots = ((asset_id(core, each.asset), each.partition) for each in form.inputs)
+    slots = ((asset_id(core, version.asset), version.partition) for version in form.inputs)
     versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
-    applied = applied_to(core, (made for each in versions if each for made in each.records.values()))
+    applied = applied_to(core, (made for version in versions if version for made in version.records.values()))
     lists, made = lists_named(core, (*applied, *obligations)), {asset_id(core, o.asset) for o in form.outputs}
     # The step that makes a list again may read a table to which the list was applied.
     require_lists(core, lists - made if len(made) == 1 else lists, realm)

@@ -338,7 +338,8 @@ def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardA
         digest = salted_digest(id_in_form(form.digest, "digest").hex(), salt)
         forms = {holder: replace(asked, digest=digest) for holder, asked in forms.items()}
     records = {
-        each: _discard_records(each, asked, repeats=repeats, salted=salted) for each, asked in forms.items()
+        holder: _discard_records(holder, asked, repeats=repeats, salted=salted)
+        for holder, asked in forms.items()
     }
     stored = [_discarded(each, *signed) for each, signed in records.items()]
     return stored[0]

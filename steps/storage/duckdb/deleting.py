@@ -110,7 +110,7 @@ def delete_tables(client: NodeClient, old: Sequence[OldTables]) -> int:
 
 
 def _write_without(database: Path, old: Sequence[OldTables]) -> None:
-    # Of all other files, a connection reaches only those in this folder.
+    # A connection reaches other files only in this folder.
     file, draft = database.resolve(), Path(f"{database}.tmp", "anew")
     before = file.stat()
     if before.st_nlink > 1:

@@ -215,7 +215,11 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
         file, second = backup(north), SystemClock().now()
         release = ReleaseForm(copied, INSTITUTE, copying=True)
         lost = north.bridge.releasable(release).record
-        (record,) = (each for each in north.records("study", "observation") if each.id.hex() == lost)
+        (record,) = (
+            observation
+            for observation in north.records("study", "observation")
+            if observation.id.hex() == lost
+        )
         eventually(lambda: SystemClock().now() > second)
         restore(here, north, file)
         north.comity("node", "restore", "--confirm")
