@@ -27,7 +27,7 @@ from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
-from comity.steps.permits.checking import require_within
+from comity.steps.permits.checking import excess_of
 from comity.steps.permits.names import allowed_names, groups_for
 from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError, unwritable
@@ -265,10 +265,7 @@ def _withhold(model: Model, permitted: PermittedOutput) -> str:
             )
             same = f"comity_kept.comity_row = comity_old.{model.row_id}"
             removal += f" where not exists (select 1 from {kept} as comity_kept where {same})"
-    allowed = allowed_names(relation.names, permitted, model.engine.folded)
-    return model.withhold(
-        [name for name in filled if name not in allowed and not relation.is_own(name)], removal
-    )
+    return model.withhold(relation.to_empty(permitted), removal)
 
 
 def _is_limited(permitted: PermittedOutput) -> bool:
@@ -278,13 +275,8 @@ def _is_limited(permitted: PermittedOutput) -> bool:
 
 def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    try:
-        if _is_limited(permitted):
-            with model.engine.shielded(f"{model.name} cannot be checked", hides=bool(permitted.obligations)):
-                require_within(BuiltRelation(model), permitted)
-    except UnwritableError as exc:
-        return exc.cause
-    return None
+    with model.engine.shielded(f"{model.name} cannot be checked", hides=bool(permitted.obligations)):
+        return excess_of(BuiltRelation(model), permitted) if _is_limited(permitted) else None
 
 
 class BuiltRelation(EngineRows):
@@ -294,10 +286,10 @@ class BuiltRelation(EngineRows):
         super().__init__(model.engine, model.name, "added_to")
         self._own = model.own_columns
 
-    def is_own(self, name: str) -> bool:
-        return self.folded(name) in self._own
+    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+        own = {name: "" for name in self.names if self.folded(name) in self._own}
+        return own | super().allowed_columns(permitted)
 
     def require_without(self, names: Sequence[str]) -> None:
         """An empty column passes with any type, because a contract or an older table may have fixed the type."""
-        if filled := self.filled([name for name in names if not self.is_own(name)]):
-            super().require_without(filled)
+        super().require_without(self.filled(names))

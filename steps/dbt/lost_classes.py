@@ -12,6 +12,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.sql.sources import sql_sources
 from comity.steps.dbt.narrowing import require_anew
 from comity.steps.engines.classes import followed, key_of, keys_in, sources_of
+from comity.steps.engines.contents import EngineRows
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
@@ -58,8 +59,9 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
     if not lacking or permitted.columns or not model.adds_to_table():
         return
     unclassed = set(map(key_of, lacking)).difference(*(keys_in(each.made) for each in permitted.classed))
-    for name in (each for each in model.engine.columns(model.name) if key_of(each) in unclassed):
-        if _has_values(model, model.name, name) and not _is_filled(model, name):
+    older = EngineRows(model.engine, model.name, "older")
+    for name in older.filled([name for name in older.names if key_of(name) in unclassed]):
+        if not _is_filled(model, name):
             raise unwritable(
                 "columns_undeclared",
                 f"its older rows have values in {name!r}, which a permit now withholds from its inputs. No record"
@@ -73,8 +75,5 @@ def _is_filled(model: Model, name: str) -> bool:
     if model.kind == "python" or model.has_header:
         return False
     model.run_pre_hooks()
-    return name in model.engine.columns(model.rows) and _has_values(model, model.rows, name)
-
-
-def _has_values(model: Model, rows: str, name: str) -> bool:
-    return model.engine.numbers(rows, [f"count({model.engine.quote(name)})"])[0] > 0
+    new = EngineRows(model.engine, model.rows, "written")
+    return name in new.names and bool(new.filled([name]))

@@ -14,7 +14,7 @@ from comity.node.client import PermittedOutput
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import Engine, EngineFailedError
-from comity.steps.engines.restricting import narrowed
+from comity.steps.engines.restricting import narrowed, withheld_columns
 from comity.steps.permits.names import allowed_names
 from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
@@ -49,19 +49,16 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     require_anew(model, permitted)
     model.run_pre_hooks()
     engine = model.engine
-    names = list(engine.columns(model.rows))
+    types = engine.columns(model.rows)
     try:
         all_obliged(permitted.obligations)
     except UnwritableError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from exc
-    allowed = allowed_names(names, permitted, engine.folded)
-    withheld = set(names) - set(allowed)
+    withheld = set(withheld_columns(engine, types, permitted))
     if not withheld and not permitted.obligations:
         return Withheld()
     if not engine.can_restrict:
         raise _unsupported(model, f"does not list the column {min(withheld)!r}")
-    if not allowed:
-        raise unwritable("columns_none_permitted", "its permit allows none of its columns")
     if keys := sorted(name for name in withheld if engine.folded(name) in model.keys):
         raise unwritable(
             NOT_ENFORCEABLE, f"its permit withholds the column {keys[0]!r}, by which dbt finds its rows again"
@@ -71,7 +68,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
             NOT_ENFORCEABLE,
             f"its permit withholds the column {needed!r}, which its query reads from its own table",
         )
-    kept = model.columns_kept(names)
+    kept = model.columns_kept(types)
     shape = [name for name in withheld if engine.folded(name) in kept]
     try:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
@@ -96,7 +93,7 @@ def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -
         # A contract keeps its own types. In PostgreSQL an enum is no part of a table, and takes no text.
         part = replace(part, casts={})
     # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
-    return part.select(shape), 0 if part.before is None else part.before - model.engine.count(part.rows)
+    return part.select(shape), part.rows_removed(part.rows)
 
 
 def _from_table(
@@ -114,7 +111,7 @@ def _from_table(
         if isinstance(engine, DuckDB):
             engine.drop_functions()
     engine.temporaries.append(table)
-    return f"select * from {table}", 0 if part.before is None else part.before - engine.count(table)
+    return f"select * from {table}", part.rows_removed(table)
 
 
 def require_supported(model: Model, permitted: PermittedOutput) -> None:

@@ -62,7 +62,7 @@ class Target:
         with self.engine.shielded(f"{self} cannot be read"), self.engine.transaction(writes=False):
             if not belongs or self.engine.found(self.name) is None:
                 return False
-            return bool(self.engine.count(f"(select * from {self.rows(belongs)} comity_rows limit 1)"))
+            return self.engine.has_rows(self.rows(belongs))
 
     def among(self, names: Collection[Name], tables: Mapping[str, Table]) -> dict[str, Name]:
         """The assets whose tables have one of these whole names in this engine, each with that name."""

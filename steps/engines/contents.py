@@ -6,7 +6,7 @@ Spec: docs/spec/table.md section 6.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +20,7 @@ from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import Result, Rows
+from comity.steps.permits.nested_fields import NESTED, unrestrictable
 from comity.steps.permits.obligations import Obliged, unfit
 from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
 from comity.steps.tables.formats import unwritable
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
     from comity.node.client.subject_index import Subjects
     from comity.steps.tables.arrow import Table
 
-NESTED: Final = "__"
-"""Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
 _PARENT: Final = "_dlt_parent_id"
 """The column by which dlt ties the rows of a child table to their parents."""
 
@@ -50,6 +49,15 @@ class EngineRows(Result):
         counts = [f"count({self.engine.quote(name)})" for name in names]
         found = self.engine.numbers(self.source, counts) if names else []
         return [name for name, count in zip(names, found, strict=True) if count]
+
+    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
+        yield from self.filled([name for name in names if self.engine.kind(self.types[name]) == "nested"])
+
+    def to_empty(self, permitted: PermittedOutput) -> list[str]:
+        """The columns that have to lose their values before `require_within` passes."""
+        allowed = self.allowed_columns(permitted)
+        withheld = self.filled([name for name in self.names if name not in allowed])
+        return withheld + unrestrictable(self.nested_among(allowed), permitted)
 
     def require_without(self, names: Sequence[str]) -> None:
         for name in self.filled(sorted(names)):

@@ -7,37 +7,34 @@ Both count as parts of the table. So do the copies that dlt leaves in its stagin
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client import PermittedOutput
+from comity.node.client import PermittedOutput, TermForm
 from comity.steps.engines.connections import Belongs, Target
-from comity.steps.engines.contents import NESTED, EngineRows, children_of, measured, require_hashable
+from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
 from comity.steps.engines.port import Engine
 from comity.steps.engines.table import Name
-from comity.steps.permits.names import allowed_names, any_case, groups_for, named, require_columns
+from comity.steps.permits.checking import excess_of
+from comity.steps.permits.names import any_case, named
+from comity.steps.permits.nested_fields import NESTED, allowed_paths
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
+    as_met,
     changes_values,
     limits,
     withheld_groups,
     withholds,
 )
 from comity.steps.storage.port import Measured, with_older_rows
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import UnwritableError, unwritable
 
-_OF_LOADERS: Final = re.compile(
-    r"_dlt_((load_|parent_|root_)?id|list_idx|valid_(from|to))|_sling_((loaded|deleted|synced)_at|row_num|exec_id)",
-    re.IGNORECASE,
+_KEPT: Final = (
+    "Comity deletes nothing that a step writes. Change the step to leave them out. Before it runs again"
 )
-"""The columns in which dlt and Sling keep their own ids and times. No policy has to list them."""
-_SAME_FIELD: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
-"""The endings by which dlt names the items of a list, and the values of a field that have another type."""
-_KEPT: Final = "Comity deletes nothing that a step writes. Change the step so that it leaves them out"
-_FIELDS: Final = "A JSON column or a struct could hide a withheld field: make each field a column. "
 _BY_NAME: Final = (
     f"A table named TABLE{NESTED}NAME counts as a child table, unless it belongs to another asset. "
 )
@@ -98,7 +95,7 @@ def look_before(
         filled = _within(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
         every = (*map(target.rows, parts.values()), *children)
-        has_rows = any(engine.count(f"(select * from {each} comity_rows limit 1)") for each in every)
+        has_rows = any(map(engine.has_rows, every))
         return Before(has_rows, filled, _load(engine, target.sql, "max"))
 
 
@@ -208,74 +205,57 @@ def _within(
         staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
         paths = ("", *children_of(engine, staged)) if staged else ()
         tables += [each for each in _tables(engine, staged, ()) if each[0] in paths] if staged else ()
-    beyond, hints = dict[Name, list[str]](), set[str]()
-    for path, table in tables:
-        rows = EngineRows(engine, engine.named(table), "written")
-        recorded = _recorded(rows, path, permitted)
-        unlisted = [each for each in rows.names if each not in recorded]
-        if found := unlisted and (unlisted if _unseen(engine, table) else rows.filled(unlisted)):
-            beyond[table] = found
-            hints |= {_FIELDS for each in found if _has_fields(rows, each)}
-            hints |= {_BY_NAME} if path and path not in children else set()
-        if table[:-1] == name[:-1] and path in ("", *children):
+    stored = [_WrittenRows(engine, table, path) for path, table in tables]
+    for rows in stored:
+        if problem := excess_of(rows, as_met(permitted)):
+            hint = "" if rows.path in ("", *children) else _BY_NAME
+            raise _refusal(problem, hint + _column_cure(stored, permitted))
+        if rows.table[:-1] == name[:-1] and rows.path in ("", *children):
+            recorded = rows.allowed_columns(permitted)
             columns += map(recorded.__getitem__, rows.filled(list(recorded)) if only_filled else recorded)
-    if beyond:
-        where = (f"{engine.named(t)} has {', '.join(map(repr, c[:NAMED_MAX]))}" for t, c in beyond.items())
-        cure = "; ".join(_cure(engine, *each) for each in beyond.items())
-        said = (
-            f"the permit does not allow these columns: {'; '.join(where)}. {''.join(sorted(hints))}{_KEPT}. Before it"
-            f" runs again, remove their values: {cure}"
-        )
-        raise unwritable("column_not_permitted", said, column=next(iter(beyond.values()))[0])
-    _require_groups(target, permitted, parts)
+    for belongs in parts.values():
+        where = f" where {target.where(belongs, target.sql)}" if belongs else ""
+        if problem := _excess_rows(engine, name, target.rows(belongs), permitted):
+            raise _refusal(problem, f"{_KEPT}, delete them, or all rows: delete from {target.sql}{where}")
     return list(dict.fromkeys(filter(None, columns)))
 
 
-def _require_groups(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> None:
-    """Check the obligations about groups and counts, in each partition."""
-    engine = target.engine
-    for belongs in parts.values() if permitted.obligations else ():
-        rows = EngineRows(engine, target.rows(belongs), "written")
-        groups = groups_for(rows.names, permitted) if engine.count(rows.source) else []
-        require_columns(rows.names, groups)
-        for each in groups:
-            if count := rows.too_few(each):
-                where = f" where {target.where(belongs, target.sql)}" if belongs else ""
-                said = (
-                    f"{count} rows of {target} break {each.code} of {each.column!r}. {_KEPT}. Before it runs again,"
-                    f" delete them, or all rows: delete from {target.sql}"
-                )
-                raise unwritable("column_not_permitted", said + where, column=each.column)
+def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutput) -> TermForm | None:
+    """The obligation that some rows of a table break."""
+    if not permitted.obligations:
+        return None
+    return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
 
 
-def _recorded(rows: EngineRows, path: str, permitted: PermittedOutput) -> dict[str, str]:
-    """The columns that a permit allows, each with its name in the record. A loader's own column may have none there."""
-    whole = {each: NESTED.join(filter(None, (path, each))) for each in rows.names}
-    allowed = allowed_names(list(whole.values()), permitted, rows.folded)
-    ended, found = set(map(any_case, permitted.ended)), dict[str, str]()
-    for each, name in whole.items():
-        # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
-        fields = name.split(NESTED)
-        paths = [NESTED.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)]
-        is_loaders = _OF_LOADERS.fullmatch(each) is not None
-        if not permitted.all_columns and _has_fields(rows, each):
-            continue
-        if not permitted.columns:
-            if name in allowed and permitted.allowed(paths) == paths:
-                found[each] = "" if path and is_loaders else name
-        elif name in allowed:
-            found[each] = allowed[name]
-        elif ended.isdisjoint(map(any_case, paths)):
-            # If the permit withholds no column, a listed column also covers the fields within it.
-            outer = paths[: len(fields)] if permitted.all_columns else [_SAME_FIELD.sub("", name)]
-            listed = allowed_names(outer, permitted, rows.folded) if NESTED in name else {}
-            found |= {each: "" if is_loaders else next(iter(listed.values()))} if listed or is_loaders else {}
-    return found
+def _refusal(problem: TermForm, cure: str) -> UnwritableError:
+    """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
+    code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
+    return unwritable(code, ". ".join(filter(None, (problem.message, cure))), **problem.parameters)
 
 
-def _has_fields(rows: EngineRows, column: str) -> bool:
-    kind = rows.types[column]
-    return rows.engine.kind(kind) == "nested" or "json" in kind.lower()
+class _WrittenRows(EngineRows):
+    """The rows of a table, or of the child table at a path. Their columns are named as loaders name nested fields."""
+
+    def __init__(self, engine: Engine, table: Name, path: str, rows: str = "") -> None:
+        super().__init__(engine, rows or engine.named(table), "written", f"the table {engine.named(table)}")
+        self.table, self.path = table, path
+
+    def filled(self, names: Sequence[str]) -> list[str]:
+        return list(names) if names and _unseen(self.engine, self.table) else super().filled(names)
+
+    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+        return allowed_paths(self.names, self.path, permitted, self.folded)
+
+
+def _column_cure(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> str:
+    """Name all columns whose values have to go, and the statements that remove them."""
+    places, statements = list[str](), list[str]()
+    for rows in stored:
+        if columns := rows.to_empty(permitted):
+            places.append(f"{rows.source} has {', '.join(map(repr, columns[:NAMED_MAX]))}")
+            statements.append(_cure(rows.engine, rows.table, columns))
+    cure = f"In all, {'; '.join(places)}. {_KEPT}, remove their values: {'; '.join(statements)}"
+    return cure if places else ""
 
 
 def _unseen(engine: Engine, table: Name) -> str:

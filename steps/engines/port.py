@@ -119,6 +119,9 @@ class Engine(ABC):
     def count(self, rows: str) -> int:
         return self.numbers(rows, ["count(*)"])[0]
 
+    def has_rows(self, rows: str) -> bool:
+        return bool(self.count(f"(select * from {rows} comity_rows limit 1)"))
+
     def temporary(self, query: str) -> str:
         """Run a query once, into a table that only this connection sees. It ends with the transaction."""
         name = new_name()

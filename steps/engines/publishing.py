@@ -14,7 +14,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
-from comity.steps.engines.restricting import Narrowed, narrowed, require_flat, taken_out
+from comity.steps.engines.restricting import Narrowed, narrowed, taken_out
 from comity.steps.engines.statements import as_rows
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
@@ -83,7 +83,8 @@ def publish(
         name = _existing(target, permit, parts)
         with engine.shielded("the engine does not accept the query"):
             permit = for_query(engine, rows, permit)
-            require_flat(engine, engine.columns(rows), permit)
+            # No row is read yet, so the engine may name a mistake in the statement.
+            engine.columns(rows)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
@@ -102,7 +103,7 @@ def publish(
                 each: EngineRows(engine, target.rows(belongs, staged), "restricted").subjects(subject)
                 for each, belongs in (parts.items() if subject and permitted else ())
             }
-            removed = 0 if part.before is None else part.before - engine.count(staged)
+            removed = part.rows_removed(staged)
             if name is None:
                 engine.create(target.name, f"select * from {staged} comity_rows")
             else:

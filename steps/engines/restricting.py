@@ -16,6 +16,7 @@ from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change
 from comity.steps.engines.port import Computed, Engine
 from comity.steps.permits.names import allowed_names, any_case, changes_for, groups_for, require_columns
+from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
@@ -51,6 +52,10 @@ class Narrowed:
     before: int | None
     casts: Mapping[str, str]
 
+    def rows_removed(self, kept: str) -> int:
+        """The number of the query's rows that the permitted rows lack."""
+        return 0 if self.before is None else self.before - self.engine.count(kept)
+
     def select(self, shape: Collection[str] = ()) -> str:
         """The permitted query. Withheld columns that are in `shape` stay, without values."""
         columns = {name: _column(self.engine, name) for name in self.names}
@@ -68,18 +73,15 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
             then have no obligations about values, and count no persons.
 
     Raises:
-        UnwritableError: no permitted column is left, or an obligation cannot be met.
+        UnwritableError: as `withheld_columns`, or an obligation cannot be met.
     """
     types = engine.columns(rows)
     names, groups = list(types), groups_for(list(types), permitted)
     require_columns(names, groups)
-    allowed = allowed_names(names, permitted, engine.folded)
-    if not allowed:
-        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
-    needed = {*allowed, *(each.column for each in groups)}
+    withheld = withheld_columns(engine, types, permitted)
+    needed = set(names).difference(withheld).union(group.column for group in groups)
     changes = changes_for(names, permitted, needed)
     conditions = [each for each in changes if each.code in CONDITIONS]
-    withheld = [name for name in names if name not in allowed]
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
     if not lasts and (groups or conditions or (engine.joins and any(each.code != FIXED for each in changes))):
         # The rows are read several times, and a query may give other rows each time.
@@ -102,13 +104,13 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
     return Narrowed(engine, rows, names, withheld, before, casts)
 
 
-def require_flat(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> None:
-    """Refuse columns with named fields under a permit that withholds columns: a field might have to be withheld."""
+def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
+    """The columns that `narrowed` takes out. Raises: UnwritableError: none is left, or one with nested fields."""
     allowed = allowed_names(list(types), permitted, engine.folded)
-    for name in allowed if permitted.mode == "restrict" and not permitted.all_columns else ():
-        if engine.kind(types[name]) == "nested":
-            said = f"column {name!r} holds fields of its own, which a permit for columns cannot withhold"
-            raise unwritable("column_not_restrictable", f"{said}: make each a column", column=name)
+    if not allowed:
+        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+    require_flat((name for name in allowed if engine.kind(types[name]) == "nested"), permitted)
+    return [name for name in types if name not in allowed]
 
 
 def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:

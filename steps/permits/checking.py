@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from comity.node.client import PermittedOutput
+from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, Change
 from comity.steps.permits.names import (
@@ -20,6 +20,7 @@ from comity.steps.permits.names import (
     replaced_names,
     require_columns,
 )
+from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
@@ -28,7 +29,7 @@ from comity.steps.permits.obligations import (
     keeps,
     require_met_by_work,
 )
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -59,6 +60,15 @@ class Result:
     folded: Folded = exact
     withheld: Sequence[str] = ()
     what: str = "what was written"
+
+    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+        """The columns that a permit allows by their names, each with its name in the record."""
+        return allowed_names(self.names, permitted, self.folded, self.withheld)
+
+    def nested_among(self, names: Iterable[str]) -> Iterable[str]:
+        """Those of some columns that keep named fields, if the store tells its types."""
+        del names
+        return ()
 
     def require_without(self, names: Sequence[str]) -> None:
         """Check that the result keeps nothing in these of its columns. In a version, even their names are too much."""
@@ -98,8 +108,9 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     Raises:
         UnwritableError: it has columns, values or rows that the permit does not allow, or nobody can tell.
     """
-    allowed = allowed_names(result.names, permitted, result.folded, result.withheld)
+    allowed = result.allowed_columns(permitted)
     result.require_without([name for name in result.names if name not in allowed])
+    require_flat(result.nested_among(allowed), permitted)
     if result.parts is None and permitted.obligations:
         asked = "; ".join(term.in_words() for term in permitted.obligations)
         raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
@@ -115,6 +126,15 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     _require_changed(result, allowed, permitted)
     _require_groups(result, allowed, permitted)
     return list(allowed.values())
+
+
+def excess_of(result: Result, permitted: PermittedOutput) -> TermForm | None:
+    """The cause for which `require_within` refuses a result; None if it passes."""
+    try:
+        require_within(result, permitted)
+    except UnwritableError as exc:
+        return exc.cause
+    return None
 
 
 def _require_changed(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
@@ -156,7 +176,7 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
             require_columns(result.names, [obliged if result.rows == "written" else seen])
         if obliged.column in allowed and (rows := result.too_few(seen)):
             said = f"{result.what} has rows that the permit leaves out, by {obliged.code} of {obliged.column!r}: {rows}"
-            raise unwritable("staged_rows_not_permitted", said)
+            raise unwritable("staged_rows_not_permitted", said, column=obliged.column)
 
 
 def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:

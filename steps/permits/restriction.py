@@ -21,6 +21,7 @@ from comity.protocol.spelling import with_article
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.permits import same_kind
 from comity.steps.permits.names import changes_of_columns, groups_for, require_columns
+from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
@@ -35,6 +36,7 @@ from comity.steps.permits.obligations import Restricted as Restricted  # noqa: P
 from comity.steps.permits.replacing import Changing
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
+from comity.steps.tables.duckdb_types import marks_in
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import decoded, without_attributes
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of
@@ -176,8 +178,7 @@ def _within_columns(
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
-        if permitted.mode == "restrict" and not permitted.all_columns:
-            _check_flat(table)
+        require_flat(nested_columns(table.schema), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone
@@ -415,17 +416,16 @@ def _compacted(column: Any) -> Any:
     )
 
 
-def _check_flat(table: Table) -> None:
-    """Refuse columns with named fields. A permit names only columns, and a field might have to be withheld."""
-    for field in table.schema:
-        # A map is a list of structures to Arrow. Its keys are values, and may name anything.
-        if _nests(field.type, lambda kind: pa.types.is_struct(kind) or pa.types.is_union(kind)):
-            raise unwritable(
-                "column_not_restrictable",
-                f"column {field.name!r} holds fields of its own, which a permit for columns cannot withhold:"
-                " make each a column",
-                column=field.name,
-            )
+def nested_columns(schema: Any) -> Iterator[str]:
+    """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
+    marked = {name for name, marks in marks_in(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)}
+    return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
+
+
+def _has_fields(kind: Any) -> bool:
+    """A map is a list of structures to Arrow. Its keys are values, and may name anything."""
+    is_json = getattr(kind, "extension_name", "") == "arrow.json"
+    return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
 
 
 def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:

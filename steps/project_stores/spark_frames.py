@@ -17,7 +17,7 @@ from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, measured
 from comity.steps.engines.port import Function
-from comity.steps.engines.restricting import narrowed, require_flat, taken_out
+from comity.steps.engines.restricting import narrowed, taken_out
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, any_case, named
@@ -104,7 +104,6 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
     require_known(permitted.obligations)
     frame = _without_labels(frame) if withholds(permitted) else frame
     with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
-        require_flat(engine, engine.columns(rows), permitted)
         part = narrowed(engine, rows, permitted)
         if not permitted.obligations:
             return Permitted(frame.drop(*part.withheld), taken_out(part.withheld, 0, permitted))

@@ -20,6 +20,7 @@ class Spelling:
         any_case: a text under a collation that ignores letter case.
         temporaries: a query with one row for each temporary object of the connection.
         examples: the random tables that it gets in an ordinary run. With only one, it gets few other tests too.
+        nested: values with named fields, one of each kind.
         prepare: a statement that the others need.
         chance: a random number from 0 to 1.
         hard_name: the hardest name that a table can have.
@@ -28,6 +29,7 @@ class Spelling:
     any_case: str
     temporaries: str
     examples: int
+    nested: tuple[str, ...]
     prepare: str = "select 1"
     chance: str = "random()"
     hard_name: str = 'Q3."final" it\'s'
@@ -38,16 +40,31 @@ _ICU = "create collation {s}.any_case (provider = icu, locale = 'und-u-ks-level2
 _OF_POSTGRESQL = "select relname from pg_class where relnamespace = pg_my_temp_schema()"
 
 ENGINES = {
-    "duckdb": Spelling("{0} collate nocase", _OF_DUCKDB, 40),
-    "postgresql": Spelling("{0} collate {s}.any_case", _OF_POSTGRESQL, 40, _ICU),
+    "duckdb": Spelling(
+        "{0} collate nocase", _OF_DUCKDB, 40, ("{'a': 1}", "json('{}')", "[json('{}')]", "[map {'a': 1}]")
+    ),
+    "postgresql": Spelling(
+        "{0} collate {s}.any_case",
+        _OF_POSTGRESQL,
+        40,
+        ("'{}'::json", "array['{}'::jsonb]", "'<a/>'::xml"),
+        _ICU,
+    ),
     "snowflake": Spelling(
         "collate({0}, 'nocase')",
         _OF_DUCKDB,
         6,
+        ("parse_json('{}')",),
         chance="ascii(uuid_string()) * ascii(right(uuid_string(), 1)) / 9000",
         hard_name="Q3.final; x",
     ),
-    "spark": Spelling("{0} collate utf8_lcase", "show views like 'comity*'", 1, hard_name="Q3_final"),
+    "spark": Spelling(
+        "{0} collate utf8_lcase",
+        "show views like 'comity*'",
+        1,
+        ("array(map('a', 1))",),
+        hard_name="Q3_final",
+    ),
 }
 EVERY_ENGINE = list(in_engines(*ENGINES))
 _THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"

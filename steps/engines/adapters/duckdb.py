@@ -36,7 +36,7 @@ _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
 _KINDS: Final[dict[Kind, str]] = {
-    "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|VARIANT",
+    "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
     "text": r"VARCHAR|ENUM\(.*\)",
     "whole": r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)",
     "fraction": r"FLOAT|DOUBLE",

@@ -68,11 +68,18 @@ _WITHOUT_VALUES: Final = ("08", "25", "40", "42501", "53", "55", "57")
 """SQLSTATEs about connections, transactions, rights, resources and locks. The server's own text quotes no value."""
 _TYPES: Final = """
 select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else format('%I.%I', nspname, t.typname) end,
-  case when t.typcategory in ('S', 'E') then 'text' when 'C' in (t.typcategory, e.typcategory) then 'nested' end
-from pg_type t join pg_namespace n on n.oid = t.typnamespace left join pg_type e on e.oid = t.typelem
+  case when t.typcategory in ('S', 'E') then 'text' when exists (
+    with recursive inside as (
+      select t.oid union select unnest(array[typelem, typbasetype, rngsubtype])
+      from inside join pg_type using (oid) left join pg_range on rngtypid = inside.oid
+    )
+    select from inside join pg_type using (oid)
+    where typtype = 'c' or typname in ('record', 'json', 'jsonb', 'hstore', 'xml')
+  ) then 'nested' end
+from pg_type t join pg_namespace n on n.oid = t.typnamespace
 where t.oid in ({numbers})
 """
-"""The names are in digests, so they must not depend on the search path."""
+"""The names are in digests, so they must not depend on the search path. Arrays, domains and ranges can hold fields."""
 _OTHER_TYPES: Final = """
 select old.attname, format_type(old.atttypid, old.atttypmod)
 from pg_attribute old join pg_attribute new using (attname) join pg_type t on t.oid = old.atttypid

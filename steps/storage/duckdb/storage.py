@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.checking import Result, require_within, result_in
+from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.storage.declared_columns import Declared, require_declared
@@ -51,7 +52,7 @@ from comity.steps.storage.port import (
     Slot,
     Storage,
 )
-from comity.steps.tables.duckdb_types import quoted, require_whole_in_arrow
+from comity.steps.tables.duckdb_types import marked_as, quoted, require_whole_in_arrow
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -235,7 +236,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
-        from comity.steps.permits.restriction import restricted
+        from comity.steps.permits.restriction import nested_columns, restricted
         from comity.steps.tables.batches import Batches, begun, whole
 
         path = Path(written.path)
@@ -243,7 +244,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             raise FileError(f"{path} is not there: a function that returns it has written it")
         source = f"{quoted(written.schema)}.{quoted(written.table)}"
         with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
-            require_whole_in_arrow(connection.sql(f"SELECT * FROM {source}"))  # noqa: S608  # a quoted name
+            relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
+            require_whole_in_arrow(relation)
             table = StoredTable(connection, source)
             schema, rows = table.schema, table.tables()
             first, rest = begun(rows)
@@ -260,6 +262,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             except UnwritableError as exc:
                 # Rows stay in a database file even after their table is dropped. So this table is never written.
                 return replace(self.prepare(cells), beyond=exc)
+            require_flat(nested_columns(marked_as(schema.empty_table(), relation).schema), permitted)
         # The type of an enum also lists values that no row has.
         return self.prepare(restricted(cells, as_met(permitted)).table if withholds(permitted) else cells)
 

@@ -217,3 +217,17 @@ def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_ab
     warehouse.build("select 2 as id", Settings("incremental"), permitted="")
     with pytest.raises(DbtRuntimeError, match="its older rows have values in 'name'"):
         warehouse.build("select 2 as id", Settings("incremental"), permitted="", withheld_above="name")
+
+
+@pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
+def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
+    with pytest.raises(DbtRuntimeError, match="column 'id' holds fields of its own"):
+        warehouse.build(sql, Settings("view"))
+
+
+def test_nested_fields_of_a_hook_are_taken_back(warehouse: Warehouse) -> None:
+    warehouse.build("select 1 as id", Settings("table"))
+    warehouse.database.execute("create or replace table b as select {'name': 'p'} as id")
+    with pytest.raises(DbtRuntimeError, match="column 'id' holds fields of its own"):
+        warehouse.built()
+    assert warehouse.database.execute("from b").fetchall() == [(None,)]

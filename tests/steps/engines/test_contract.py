@@ -14,6 +14,7 @@ from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
 from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
+from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.tables.formats import UnwritableError
@@ -176,3 +177,15 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     rows = warehouse.rows("export")
     assert min(map(rows.count, rows)) >= 2
     assert len(rows) + found.restricted.rows_withheld == 12 * 12
+
+
+@in_every_engine
+def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
+    for number, value in enumerate(ENGINES[warehouse.dialect].nested):
+        sql = f"select {value} as id"
+        assert refusal(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
+        warehouse.run(f"create table {{s}}.t{number} as {sql}")
+        with opened(warehouse.table(f"t{number}"), "asset") as target:
+            with pytest.raises(UnwritableError, match=r"(?i)column 'id' holds fields") as raised:
+                look_after(target, NO_EMAIL, {"": {}}, "", Before())
+            assert raised.value.cause.code == "column_not_restrictable"

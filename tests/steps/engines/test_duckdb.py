@@ -21,8 +21,10 @@ from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.publishing import publish
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.restriction import restricted
+from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
+from publishing import only
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 
 ALL = permit_of("t", [], [])
@@ -342,3 +344,15 @@ def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
 def test_a_project_may_lock_its_settings(db):
     db.execute("set lock_configuration = true")
     assert write(db, "select now() as v").rows == 1
+
+
+def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
+    with duckdb.connect(tmp_path / "written.duckdb") as connection:
+        connection.execute("create table made as select json('{}') as id")
+        for keeps_class in (False, True):
+            with pytest.raises(UnwritableError, match="column 'id' holds fields"):
+                restricted(connection.sql("from made"), only("id"), keeps_class=keeps_class)
+    with pytest.raises(UnwritableError, match="column 'id' holds fields"):
+        DuckDBStorage(tmp_path / "own.duckdb").adopt(
+            WrittenTable(tmp_path / "written.duckdb", "made"), only("id")
+        )

@@ -332,3 +332,14 @@ def test_a_server_that_only_speaks_the_protocol_is_another_engine(warehouse, add
 
     with closing(Other(address)) as connection:
         assert name in refusal(replace(warehouse, connection=connection), NEW, only("id"))
+
+
+def test_fields_count_inside_of_arrays_and_domains(warehouse):
+    warehouse.run(
+        "create extension if not exists hstore",
+        "create domain {s}.note as jsonb; create domain {s}.notes as {s}.note[]; create domain {s}.person as {s}.t",
+    )
+    for kind in ("hstore", "hstore[]", "record", "{s}.t", "{s}.note", "{s}.notes[]", "{s}.person[]"):
+        assert "'id' holds fields" in refusal(warehouse, f"select null::{kind} as id", only("id"), name="u")
+    written(warehouse, "select array['a'] as id, '{}'::json as withheld", only("id"), name="u")
+    written(warehouse, "select '{}'::json as id", name="whole")

@@ -1,0 +1,62 @@
+"""The rule of nested fields, for every store: a permit names only columns, and a field might have to be withheld."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from comity.node.client import PermittedOutput
+from comity.steps.permits.names import Folded, allowed_names, any_case
+from comity.steps.tables.formats import unwritable
+
+NESTED: Final = "__"
+"""Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
+_OF_LOADERS: Final = re.compile(
+    r"_dlt_((load_|parent_|root_)?id|list_idx|valid_(from|to))|_sling_((loaded|deleted|synced)_at|row_num|exec_id)",
+    re.IGNORECASE,
+)
+"""The columns in which dlt and Sling keep their own ids and times. No policy has to list them."""
+_SAME_FIELD: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
+"""The endings by which dlt names the items of a list, and the values of a field that have another type."""
+
+
+def unrestrictable(nested: Iterable[str], permitted: PermittedOutput) -> list[str]:
+    """Those of some columns with named fields that a permit cannot allow: all, if it withholds columns."""
+    return [] if permitted.all_columns else list(nested)
+
+
+def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
+    """Raises: UnwritableError: one of the permitted columns with named fields is `unrestrictable`."""
+    for name in unrestrictable(nested, permitted):
+        problem = f"column {name!r} holds fields of its own, which a permit for columns cannot withhold"
+        raise unwritable("column_not_restrictable", f"{problem}: make each a column", column=name)
+
+
+def allowed_paths(
+    names: Iterable[str], path: str, permitted: PermittedOutput, folded: Folded
+) -> dict[str, str]:
+    """As `allowed_names`, for fields that a loader has made columns. Its own columns may have no name in the record."""
+    whole = {column: NESTED.join(filter(None, (path, column))) for column in names}
+    allowed = allowed_names(list(whole.values()), permitted, folded)
+    ended, recorded = set(map(any_case, permitted.ended)), dict[str, str]()
+    for column, name in whole.items():
+        # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
+        fields = name.split(NESTED)
+        paths = [NESTED.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)]
+        is_loaders = _OF_LOADERS.fullmatch(column) is not None
+        if not permitted.columns:
+            if name in allowed and permitted.allowed(paths) == paths:
+                recorded[column] = "" if path and is_loaders else name
+        elif name in allowed:
+            recorded[column] = allowed[name]
+        elif not ended.isdisjoint(map(any_case, paths)):
+            continue
+        elif is_loaders:
+            recorded[column] = ""
+        elif NESTED in name:
+            # If the permit withholds no column, a listed column also covers the fields within it.
+            outer = paths[: len(fields)] if permitted.all_columns else [_SAME_FIELD.sub("", name)]
+            if listed := allowed_names(outer, permitted, folded):
+                recorded[column] = next(iter(listed.values()))
+    return recorded
