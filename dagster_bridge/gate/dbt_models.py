@@ -96,7 +96,9 @@ def content_of(built: Built, partition: str) -> Measured:
 
 
 def say_set_aside(log: dg.DagsterLogManager, name: str, built: Built) -> None:
-    """Say where the older rows of a model are now, if they had more than the permit allows."""
+    """Say where older rows and values of a model are now, if they had more than the permit allows."""
+    for warning in built.warnings:
+        log.warning("Comity: %s", warning)
     if built.set_aside:
         log.warning(
             "Comity: older rows of %s exceeded its permit. They are in %s now, and their permitted part stays",

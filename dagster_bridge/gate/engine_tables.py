@@ -87,7 +87,7 @@ class EngineTables:
                 f" metadata ({DATA}), or in govern(defs, data=...)"
             )
         with opened(with_resource(table, context), "/".join(key.path)) as target:
-            yield target
+            yield replace(target, log=context.log)
 
     def place(self, context: StepExecutionContext, key: dg.AssetKey) -> str:
         """A digest of the place of an output's table; empty if it does not exist. Raises as `publish`."""
@@ -159,7 +159,7 @@ class EngineTables:
             and own is not None
             and table.connection == own.connection
         }
-        read = target.among(tables_read(target.engine, query.sql), tables)
+        read = target.among(tables_read(target, query.sql), tables)
         declared = {read.get("/".join(each.path)) for each in (key, *graph.get(key).parent_keys)}
         if others := sorted(asset for asset, name in read.items() if name not in declared):
             said = (

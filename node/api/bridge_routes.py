@@ -28,12 +28,14 @@ from comity.node.client.forms import (
     StartForm,
     StepAnswer,
     StepForm,
+    TableReadForm,
 )
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
+from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
@@ -106,6 +108,12 @@ async def read(at: At, form: ReadForm) -> Response:
     """Check whether an input's bytes may be used."""
     await at.admit(form)
     return json_answer(await api_steps.read(at.service, form))
+
+
+@routes.post("/table-reads", answer_named("TableReadAnswer"))
+async def table_read(at: At, form: TableReadForm) -> Response:
+    """The governed assets in a table that a step has not declared."""
+    return await at.answer(undeclared_assets, at.core, form)
 
 
 @routes.post("/starts", answer_named("StartAnswer"))

@@ -69,6 +69,22 @@ class DatasetForm:
 
 
 @dataclass(frozen=True, slots=True)
+class TableReadForm:
+    """A table that a query reads, and the assets that its step declares."""
+
+    dataset: DatasetForm
+    inputs: list[str]
+    outputs: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TableReadAnswer:
+    """The governed assets in the table, if the step declares none of them."""
+
+    undeclared: list[str]
+
+
+@dataclass(frozen=True, slots=True)
 class FailureForm:
     """The work of a run under an intent has failed. `codes` are the causes, if the bridge has stopped the work."""
 

@@ -52,6 +52,8 @@ from comity.node.client.forms import (
     StartForm,
     StepAnswer,
     StepForm,
+    TableReadAnswer,
+    TableReadForm,
     VerificationAnswer,
     VerificationForm,
     WithdrawalAnswer,
@@ -306,6 +308,10 @@ class NodeClient:
     def refused(self, form: RefusalForm) -> RefusalAnswer:
         """Say why the bridge has refused a step by itself, for `why`."""
         return self._post("/v1/refusals", form, RefusalAnswer)
+
+    def table_read(self, form: TableReadForm) -> TableReadAnswer:
+        """The governed assets in a table that a step has not declared."""
+        return self._post("/v1/table-reads", form, TableReadAnswer)
 
     def failed(self, form: FailureForm) -> FailureAnswer:
         """Say that work has failed without a result, for OpenLineage."""

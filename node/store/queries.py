@@ -458,6 +458,10 @@ class Store(Database):
             ).fetchall()
         return [form.read(row) for row in reversed(rows)]
 
+    def assets_at(self, namespace: str, name: str) -> list[str]:
+        """The assets with a newest version in a place, in any realm."""
+        return [asset for (asset,) in self._rows(statements.ASSETS_AT, namespace=namespace, name=name)]
+
     def forget(self, form: type[TableRow], *key: object) -> None:
         with self.batch():
             self._writer.execute(statements.with_key("DELETE", form, len(key)), key)

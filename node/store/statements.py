@@ -139,6 +139,10 @@ DELETE FROM observations WHERE updated < :before
 OR updated <= (SELECT updated FROM observations ORDER BY updated DESC LIMIT 1 OFFSET :most)
 """
 
+ASSETS_AT: Final = (
+    "SELECT DISTINCT asset FROM datasets WHERE namespace = :namespace AND name = :name ORDER BY asset"
+)
+
 CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AND coalition = :coalition"
 
 

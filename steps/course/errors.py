@@ -15,7 +15,8 @@ from comity.node.client import (
     TermForm,
 )
 from comity.protocol.errors import ComityError, ConfigError
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.storage.duckdb.connection import DatabaseBusyError
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import UnwritableError
 
@@ -57,6 +58,11 @@ class StepError(ComityError):
         return "unavailable"
 
     @property
+    def retryable(self) -> bool:
+        """Whether the same step may pass later, as after an approval, or an outage of the node or a database."""
+        return self.outcome != "refuse" or "restore_unconfirmed" in self.codes
+
+    @property
     def codes(self) -> list[str]:
         """The codes of the causes. `comity cause CODE` explains each."""
         return [cause.code for cause in self.causes]
@@ -75,8 +81,8 @@ class StepError(ComityError):
 class StepRefused(StepError):
     """The step is not permitted. Asking again at once changes nothing.
 
-    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore. If an
-    engine has failed, the outcome is `unavailable`, and a retry may help.
+    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore. If a
+    database is down or locked, the outcome is `unavailable`. In both cases, `retryable` is true.
     """
 
     @property
@@ -116,10 +122,10 @@ def missing(message: str, asset: str) -> InputMissing:
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
-    if isinstance(error, EngineFailedError):
-        # Nothing was decided, and the node does not get the words of an engine.
-        return kind(text, causes, is_local=False, details={"outcome": "unavailable"})
-    return kind(text, causes)
+    is_unavailable = isinstance(error, (EngineUnavailableError, DatabaseBusyError))
+    details = {"outcome": "unavailable"} if is_unavailable else {}
+    # The node does not get the words of an engine.
+    return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 
 
 @contextlib.contextmanager

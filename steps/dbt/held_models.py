@@ -25,6 +25,7 @@ from comity.steps.dbt.plan import Built, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
+from comity.steps.engines.statistics import clear_statistics
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.permits.checking import excess_of
@@ -145,6 +146,7 @@ class HeldModels:
         # The table has all partitions, so its digest would be that of none of them.
         hashes = not permitted.partition and model.id not in self._plan.without_digest
         with model.committed():
+            relation = BuiltRelation(model)
             excess = _excess(model, replace(permitted, values=self._plan.values))
             content = (
                 UNBOUND
@@ -168,6 +170,7 @@ class HeldModels:
                 set_aside=self._set_aside.get(model.id, ""),
                 dataset=model.dataset,
                 keeps_rows=self._grown.get(model.id, False),
+                warnings=clear_statistics(model.name, relation, permitted),
             )
         )
 

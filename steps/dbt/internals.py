@@ -360,6 +360,7 @@ class Model:
         if postgres:
             for (reader,) in self._query(_READERS.format(relation=self.engine.literal(str(copy)))).fetchall():
                 self._query(f"revoke all on {copy} from {reader}")
+        self.engine.allow_deletes(self.name)
         if removal:
             self._query(removal)
         if emptied := list(emptied):

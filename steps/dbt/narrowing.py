@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.port import Engine, EngineFailedError
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.restricting import narrowed, withheld_columns
 from comity.steps.permits.names import allowed_names
 from comity.steps.permits.obligations import (
@@ -73,9 +73,11 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     try:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
             if is_computed(permitted):
-                model.sql, removed = _from_table(engine, model.rows, permitted, shape)
+                model.sql, removed = _from_table(model, permitted, shape)
             else:
                 model.sql, removed = _lasting(model, permitted, shape)
+    except EngineUnavailableError:
+        raise
     except EngineFailedError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
     return Withheld(withheld, removed)
@@ -96,12 +98,11 @@ def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -
     return part.select(shape), part.rows_removed(part.rows)
 
 
-def _from_table(
-    engine: Engine, rows: str, permitted: PermittedOutput, shape: Collection[str]
-) -> tuple[str, int]:
+def _from_table(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
     """As `_lasting`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
+    engine, exists = model.engine, getattr(model.relation(), "type", "") == "table"
     try:
-        part = narrowed(engine, rows, permitted)
+        part = narrowed(engine, model.rows, permitted, replaces=model.name if exists else "")
         table = engine.temporary(part.select(shape))
         engine.temporaries.remove(table)
     finally:

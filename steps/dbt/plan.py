@@ -50,6 +50,7 @@ class Built:
         set_aside: the new name of an older table that had more than the permit allows. Its permitted part was kept.
         dataset: the place of the relation.
         keeps_rows: whether dbt has added to a table that existed.
+        warnings: sentences for the log of the run.
     """
 
     model: str
@@ -65,6 +66,7 @@ class Built:
     set_aside: str = ""
     dataset: DatasetForm | None = None
     keeps_rows: bool = False
+    warnings: list[str] = field(default_factory=list[str])
 
 
 def private(path: str, flags: int) -> int:

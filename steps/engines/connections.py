@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import pkgutil
 import re
-from collections.abc import Collection, Generator, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, TypeAlias, cast
 
@@ -16,7 +17,7 @@ from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.spelling import with_article
 from comity.steps.engines import adapters
-from comity.steps.engines.port import Engine, EngineFailedError, Kind
+from comity.steps.engines.port import Engine, EngineFailedError, EngineUnavailableError, Kind
 from comity.steps.engines.table import ASSET_NAME, Name, Table
 from comity.steps.permits.names import as_permitted
 from comity.steps.tables.formats import unwritable
@@ -34,15 +35,27 @@ _REASONS: Final = re.compile(
     re.IGNORECASE,
 )
 """The only words of a failed connection that a message repeats. The others may quote a password."""
+_MISCONFIGURED: Final = re.compile(
+    r"^(Type|Name|Key|Attribute|Import|ModuleNotFound|Programming)Error|authentication failed|does not exist"
+    r"|permission denied|certificate|environment variable|missing required config"
+)
+"""The classes and `_REASONS` of a connection that no retry opens."""
+_PERIODS: Final = {"%Y-%m-%d": 1, "%Y-%m": 31, "%Y": 366}
+"""The forms of the keys of a day, a month and a year, each with the days that reach into the next period."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A table, which may not exist yet, with an open connection to its engine."""
+    """A table, which may not exist yet, with an open connection to its engine, and the log of its step."""
 
     engine: Engine
     name: Name
     table: Table
+    log: logging.Logger = field(default_factory=lambda: logging.getLogger("comity"))
+
+    def warn(self, *sentences: str) -> None:
+        for sentence in sentences:
+            self.log.warning("Comity: %s", sentence)
 
     def __str__(self) -> str:
         return f"the table {self.sql}"
@@ -79,6 +92,11 @@ class Target:
         rows = within or self.sql
         return f"(select * from {rows} comity_rows where {self.where(belongs, rows)})" if belongs else rows
 
+    def outside(self, parts: Iterable[Belongs], rows: str) -> str:
+        """Those of some rows that belong to none of these partitions."""
+        inside = " or ".join(f"({self.where(belongs, rows)})" for belongs in parts)
+        return f"(select * from {rows} comity_rows where case when {inside} then 0 else 1 end = 1)"
+
     def where(self, belongs: Belongs, rows: str) -> str:
         """The condition that a row is of one partition. A local time counts in the zone of the partitions.
 
@@ -86,7 +104,7 @@ class Target:
             UnwritableError: the rows lack the column.
         """
         engine, types, tests = self.engine, self.engine.columns(rows), list[str]()
-        for given, wanted in belongs.items():
+        for given, key in belongs.items():
             (name,) = as_permitted([given], list(types), engine.folded)
             if name not in types:
                 said = (
@@ -94,6 +112,7 @@ class Target:
                 )
                 raise unwritable("partitions_not_mapped", said)
             column, kind = engine.quote(name), engine.kind(types[name])
+            wanted = _period(key) if isinstance(key, str) and kind in ("time", "zoned") else key
             if isinstance(wanted, str):
                 text = column if kind == "text" else engine.cast(column, "text")
                 tests.append(f"{text} = {engine.literal(wanted)}")
@@ -106,6 +125,16 @@ class Target:
             time = column if kind in ("time", "zoned") else engine.cast(column, to)
             tests.append(f"{time} >= {start} and {time} < {end}")
         return " and ".join(tests)
+
+
+def _period(key: str) -> str | tuple[datetime, datetime]:
+    """The window of time, in UTC, that the key of a day, a month or a year means. Any other key stays a text."""
+    for form, days in _PERIODS.items():
+        with suppress(ValueError, OverflowError):
+            start = datetime.strptime(key, form).replace(tzinfo=UTC)
+            end = start + timedelta(days)
+            return start, end if days == 1 else end.replace(day=1)
+    return key
 
 
 @contextmanager
@@ -132,7 +161,8 @@ def connected(given: object, what: str) -> Generator[Engine]:
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
             said = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
         if engine is None:
-            raise EngineFailedError(
+            kind = EngineFailedError if _MISCONFIGURED.search(said) else EngineUnavailableError
+            raise kind(
                 f"the connection of {what} cannot be opened ({said}). The error's text may quote a password, so it"
                 " is not shown: open the connection by yourself to read it"
             )

@@ -1,4 +1,4 @@
-"""A table that a step writes by itself. Comity looks at it before and after the work, and never changes it.
+"""A table that a step writes by itself. Comity looks at it before and after the work, and never changes its rows.
 
 Loaders keep nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
 Both count as parts of the table. So do the copies that dlt leaves in its staging schema.
@@ -16,6 +16,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
 from comity.steps.engines.port import Engine
+from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import excess_of
 from comity.steps.permits.names import any_case, named
@@ -47,11 +48,17 @@ class Before:
     Attributes:
         filled: the columns that had a value; None if any may have had one.
         load: the id of dlt's last load, if the table has such ids.
+        written: the partitions of the table that the step writes.
+        other_rows: the number of rows outside of them; None if nobody has counted them.
+        others_fit: whether those rows were seen to meet the obligations.
     """
 
     has_rows: bool = True
     filled: Collection[str] | None = None
     load: str = ""
+    written: Sequence[Belongs] = ()
+    other_rows: int | None = None
+    others_fit: bool = False
 
 
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
@@ -77,26 +84,36 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
 
 
 def look_before(
-    target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs], others: Iterable[str] = ()
+    target: Target,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    others: Iterable[str] = (),
+    also: Iterable[Belongs] = (),
 ) -> Before:
     """Check the table that exists.
 
     Args:
         others: the tables of other assets, without their schemas. They are not child tables, whatever their names.
+        also: further partitions that the step writes, which get looks of their own.
 
     Raises:
         UnwritableError: it has more than the permit allows.
         EngineFailedError: the engine fails.
     """
-    engine = target.engine
+    engine, written = target.engine, [*parts.values(), *also]
     with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
-            return Before(has_rows=False)
-        filled = _within(target, name, permitted, parts, others, only_filled=True)
+            return Before(has_rows=False, written=written, other_rows=0, others_fit=True)
+        _, filled = _within(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
         every = (*map(target.rows, parts.values()), *children)
         has_rows = any(map(engine.has_rows, every))
-        return Before(has_rows, filled, _load(engine, target.sql, "max"))
+        before = Before(has_rows, filled, _load(engine, target.sql, "max"), written)
+        if not all(written):
+            return before
+        outside = target.outside(written, target.sql)
+        fits = _excess_rows(engine, name, outside, permitted) is None
+        return replace(before, other_rows=engine.count(outside), others_fit=fits)
 
 
 def look_after(
@@ -130,7 +147,8 @@ def look_after(
             return measured(engine, target.rows(belongs), is_applied=False, hashes=hashes, children=nested)
 
         contents = {each: content_of(each) for each in parts}
-        columns = _within(target, name, permitted, parts, others)
+        stored, columns = _within(target, name, permitted, parts, others)
+        _require_new_rows_seen(target, name, permitted, parts, before)
         if (
             limits(permitted)
             and not engine.has_snapshots
@@ -153,7 +171,32 @@ def look_after(
                 subjects=EngineRows(engine, rows, "written").subjects(subject) if subject else None,
             )
             found[partition] = with_older_rows(content, kept=keeps_rows)
-        return found
+    for table in stored:
+        target.warn(*clear_statistics(table.source, table, permitted))
+    return found
+
+
+def _require_new_rows_seen(
+    target: Target, name: Name, permitted: PermittedOutput, parts: Mapping[str, Belongs], before: Before
+) -> None:
+    """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile."""
+    engine, written = target.engine, before.written or list(parts.values())
+    if not all(written):
+        return
+    outside = target.outside(written, target.sql)
+    empty = [key for key, belongs in parts.items() if not engine.has_rows(target.rows(belongs))]
+    cure = f"Compare the partition's key with the values of {', '.join(map(repr, written[0]))}"
+    if empty and (count := engine.count(outside)):
+        unseen = f"{target} has no row of the partition {empty[0]}"
+        added = 0 if before.other_rows is None else count - before.other_rows
+        if added > 0:
+            message = f"{unseen}, and new rows of no partition of this run: {added}. {cure}"
+            raise unwritable("partitions_not_mapped", message, rows=added)
+        target.warn(f"{unseen}. If you expect some: {cure}")
+    # Partitions from before a rule may break it until they are written again.
+    must_fit = bool(empty) or before.others_fit
+    if must_fit and (problem := _excess_rows(engine, name, outside, permitted)):
+        raise _refusal(problem, f"They are rows of no partition of this run. {cure}")
 
 
 def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
@@ -197,8 +240,8 @@ def _within(
     others: Iterable[str],
     *,
     only_filled: bool = False,
-) -> list[str]:
-    """Check all parts of a table. Returns the columns for the record, or only those that have a value."""
+) -> tuple[list[_WrittenRows], list[str]]:
+    """Check all parts of a table. Returns them, and the columns for the record, or only those that have a value."""
     engine, columns = target.engine, list[str]()
     children, tables = children_of(engine, name), list(_tables(engine, name, others))
     if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
@@ -217,13 +260,16 @@ def _within(
         where = f" where {target.where(belongs, target.sql)}" if belongs else ""
         if problem := _excess_rows(engine, name, target.rows(belongs), permitted):
             raise _refusal(problem, f"{_KEPT}, delete them, or all rows: delete from {target.sql}{where}")
-    return list(dict.fromkeys(filter(None, columns)))
+    return stored, list(dict.fromkeys(filter(None, columns)))
 
 
 def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutput) -> TermForm | None:
     """The obligation that some rows of a table break."""
     if not permitted.obligations:
         return None
+    if _unseen(engine, name) == "row-level":
+        problem = f"row-level security may hide rows of {engine.named(name)} from the check"
+        raise unwritable(NOT_ENFORCEABLE, f"{problem}: give Comity a connection that sees all rows")
     return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
 
 

@@ -29,12 +29,36 @@ ERROR_CHARS: Final = 500
 """Most characters of an engine's own error that a message repeats."""
 BATCH_ROWS: Final = 50_000
 """Rows or distinct values that are in Python at a time."""
+_TRANSIENT_STATES: Final = (
+    "08",
+    "25P03",
+    "25P04",
+    "40",
+    "53",
+    "55006",
+    "55P03",
+    "57",
+    "58",
+    "HYT",
+    "KD",
+    "XX",
+)
+"""SQLSTATEs about connections, conflicts, resources, locks, timeouts, replaced files, and the engine's own faults."""
+_MISTAKES: Final = frozenset(
+    {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
+    | {"PermissionException", "DependencyException", "AnalysisException", "PythonException"}
+)
+"""The classes of errors that the same statement would raise again: those of the DB-API, of DuckDB and of Spark."""
 LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """Engines take other letters for different ones: `Ä` and `ä` are two names."""
 
 
 class EngineFailedError(FileError):
-    """An engine cannot be reached, or a statement has failed."""
+    """An engine cannot be used, or a statement has failed."""
+
+
+class EngineUnavailableError(EngineFailedError):
+    """An engine is down, locked or out of resources, so a retry may help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +187,8 @@ class Engine(ABC):
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
-            failure = EngineFailedError(f"{what}: {self.said(exc, hides=hides)}")
+            kind = EngineUnavailableError if is_transient(exc) else EngineFailedError
+            failure = kind(f"{what}: {self.said(exc, hides=hides)}")
             try:
                 raise failure from None
             finally:
@@ -251,6 +276,9 @@ class Engine(ABC):
     def lock(self, name: Name) -> None:  # noqa: B027  # most engines find a conflict by themselves
         """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
 
+    def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need nothing
+        """Prepare a table for statements that delete or change rows. Raises: UnwritableError: its owner has to."""
+
     def create(self, name: Name, query: str) -> None:
         """Make a table of the rows of a query, and its schema if there is none."""
         if len(name) > 1:
@@ -262,6 +290,19 @@ class Engine(ABC):
         table, listed = self.named(name), ", ".join(map(self.quote, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({listed}) select {listed} from {staged}")
+
+
+def is_transient(error: Exception) -> bool:
+    """Whether the error of a driver may pass by itself. An error that tells nothing about its kind may."""
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    if hasattr(error, "getSqlState"):
+        # PySpark's method would ask the JVM, which may be gone.
+        state = next(iter(re.findall(r"SQLSTATE: (\w{5})", str(error))), None)
+    if re.fullmatch(r"\w{5}", str(state)):
+        return str(state).startswith(_TRANSIENT_STATES)
+    if getattr(error, "sqlite_errorname", "") in ("SQLITE_ERROR", "SQLITE_READONLY"):
+        return False
+    return _MISTAKES.isdisjoint(base.__name__ for base in type(error).__mro__)
 
 
 def new_name() -> str:

@@ -16,6 +16,7 @@ from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import Narrowed, narrowed, taken_out
 from comity.steps.engines.statements import as_rows
+from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, replaced_names
@@ -90,7 +91,7 @@ def publish(
                 # Without rows, the same steps give the types of the result.
                 empty = narrowed(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
                 _require_fit(target, name, empty)
-            part = narrowed(engine, rows, permit)
+            part = narrowed(engine, rows, permit, replaces=target.sql if name else "")
             if not engine.can_restrict and part.withheld:
                 raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
             staged = _staged(
@@ -120,6 +121,7 @@ def publish(
                 )
                 for each, belongs in parts.items()
             }
+    target.warn(*clear_statistics(target.sql, checked, permit))
     return Published(contents, taken_out(part.withheld, removed, permit))
 
 
@@ -212,11 +214,10 @@ def _within_partitions(
     for name in (each for each in names if any_case(each) in named and each not in kept):
         said = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
         raise unwritable(NOT_ENFORCEABLE, said)
-    where = " or ".join(f"({target.where(each, staged)})" for each in parts.values())
-    if outside := engine.numbers(staged, [f"sum(case when {where} then 0 else 1 end)"])[0]:
+    if outside := engine.count(target.outside(parts.values(), staged)):
         said = f"rows of no partition of this run, by {_listed(sorted(named))}: {outside}"
         raise unwritable("staged_rows_of_another_partition", said, rows=outside)
-    return where
+    return " or ".join(f"({target.where(belongs, staged)})" for belongs in parts.values())
 
 
 def _listed(names: Collection[str]) -> str:

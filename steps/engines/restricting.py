@@ -15,11 +15,19 @@ from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change
 from comity.steps.engines.port import Computed, Engine
-from comity.steps.permits.names import allowed_names, any_case, changes_for, groups_for, require_columns
+from comity.steps.permits.names import (
+    allowed_names,
+    any_case,
+    changes_for,
+    groups_for,
+    named,
+    require_columns,
+)
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
+    NOT_ENFORCEABLE,
     PASSES_MAX,
     Obliged,
     Restricted,
@@ -65,12 +73,15 @@ class Narrowed:
         return _select(self.engine, {name: columns[name] for name in names}, self.rows)
 
 
-def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False) -> Narrowed:
+def narrowed(
+    engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False, replaces: str = ""
+) -> Narrowed:
     """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
 
     Args:
         lasts: whether the result has to work without temporary tables, as the query of a view does. The permit must
             then have no obligations about values, and count no persons.
+        replaces: the table that the result goes into, if it exists.
 
     Raises:
         UnwritableError: as `withheld_columns`, or an obligation cannot be met.
@@ -83,7 +94,9 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
     changes = changes_for(names, permitted, needed)
     conditions = [each for each in changes if each.code in CONDITIONS]
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
-    if not lasts and (groups or conditions or (engine.joins and any(each.code != FIXED for each in changes))):
+    pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
+    is_joined = engine.joins and any(change.code != FIXED for change in changes)
+    if not lasts and any((groups, conditions, pseudonyms, is_joined)):
         # The rows are read several times, and a query may give other rows each time.
         read = needed.union((each.column for each in changes), person_columns(groups))
         columns = {name: _column(engine, name) for name in names}
@@ -91,6 +104,8 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
         rows = engine.temporary(_select(engine, columns, rows))
     before = engine.count(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).of(permitted.asset)
+    if pseudonyms:
+        _require_real_values(engine, rows, replaces, pseudonyms, values)
     given, rows = rows, _changed(engine, rows, types, changes, values, groups)
     if groups:
         rows = engine.temporary(f"select * from {rows} comity_rows") if rows != given else rows
@@ -113,13 +128,40 @@ def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: Permit
     return [name for name in types if name not in allowed]
 
 
+def _require_real_values(
+    engine: Engine, rows: str, table: str, pseudonyms: Sequence[Change], values: PermitValues
+) -> None:
+    """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function."""
+    from comity.steps.permits.replacing import stays
+
+    def pseudonyms_in(source: str, column: str) -> str:
+        text = f"lower({engine.cast(_column(engine, column), 'text')})"
+        is_pseudonym = f"length({text}) > 0 and {engine.is_pseudonym(text)}"
+        return f"(select {text} as pseudonym from {source} comity_rows where {is_pseudonym})"
+
+    for change in pseudonyms:
+        new = pseudonyms_in(rows, change.column)
+        if not engine.has_rows(new):
+            continue
+        if stays(change, values):
+            continue
+        stored = [name for other in pseudonyms for name in named(engine.columns(table), other.column)]
+        if any(engine.has_rows(f"({new} intersect {pseudonyms_in(table, name)})") for name in stored):
+            raise unwritable(
+                NOT_ENFORCEABLE,
+                f"the query reads pseudonyms of its own table {table} into {change.column!r}, and pseudonyms of these"
+                " would join nothing. Select all rows from the inputs, or add rows by partitions",
+                column=change.column,
+            )
+
+
 def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
     conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
     obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
     codes = ", ".join(dict.fromkeys(each.code for each in obligations))
-    named = ", ".join(dict.fromkeys(each.column for each in obligations))
-    return Restricted(None, tuple(sorted(columns)), (WithheldForm(codes, named, rows),) if rows else ())
+    names = ", ".join(dict.fromkeys(each.column for each in obligations))
+    return Restricted(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
 
 
 def _changed(

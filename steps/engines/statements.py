@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import importlib
+import re
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, Final
 
+from comity.steps.engines.connections import Target
 from comity.steps.engines.port import Engine, EngineFailedError
 from comity.steps.engines.table import PARTS_MAX, Name
 from comity.steps.tables.formats import UnwritableError, unwritable
@@ -23,6 +26,7 @@ _WRITING: Final = (
     "TruncateTable",
 )
 """The classes of sqlglot for statements and clauses that write."""
+_QUERY_BEGINS: Final = re.compile(r"(^|[()]|\b(union|all|except|intersect))\s*$", re.IGNORECASE)
 
 
 def as_rows(engine: Engine, sql: str) -> str:
@@ -50,28 +54,51 @@ def as_rows(engine: Engine, sql: str) -> str:
     return f"({sql}\n)"
 
 
-def tables_read(engine: Engine, sql: str) -> set[Name]:
-    """The whole names of the tables and views that a query names, if its SQL can be parsed."""
+def tables_read(target: Target, sql: str) -> set[Name]:
+    """The whole names of the tables and views that a query names. It warns if its SQL cannot be parsed."""
+    engine = target.engine
     parts = _parts(engine, sql)
-    own = {(engine.unquoted(each.alias),) for kind, each in parts if kind == "CTE"}
-    named = {
-        tuple(part.name if part.args.get("quoted") else engine.unquoted(part.name) for part in each.parts)
-        for kind, each in parts
-        if kind == "Table" and each.name
-    }
+    if not parts:
+        target.warn(
+            f"the query for {target} cannot be parsed, so its tables are not compared with its inputs"
+        )
+    tables = [table for kind, table in parts if kind == "Table" and table.name]
+    named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
     found: set[Name | None] = set()
     with engine.shielded("the tables of the query cannot be looked at"), engine.transaction(writes=False):
-        for name in (each for each in named - own if len(each) <= PARTS_MAX):
+        for name in (each for each in named if len(each) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
                 found.add(engine.found(name))
     return set(filter(None, found))
 
 
+def _name(engine: Engine, words: list[Any]) -> Name:
+    return tuple(word.name if word.args.get("quoted") else engine.unquoted(word.name) for word in words)
+
+
+def _is_cte(engine: Engine, table: Any) -> bool:
+    """Whether a name means a query of a `WITH` around it. Within that query, it still means the table."""
+    inner, visible = table, list[Any]()
+    while (outer := inner.parent) is not None:
+        if outer.key == "with":
+            visible += outer.expressions if outer.recursive else outer.expressions[: inner.index]
+        elif inner.key != "with":
+            visible += getattr(outer, "ctes", ())
+        inner = outer
+    names = _name(engine, [cte.args["alias"].this for cte in visible])
+    return not table.db and engine.folded(_name(engine, table.parts)[-1]) in map(engine.folded, names)
+
+
 def _parts(engine: Engine, sql: str) -> list[tuple[str, Any]]:
     """The parts of a statement, each with the name of its class in sqlglot; none if it cannot be parsed."""
     sqlglot: Any = importlib.import_module("sqlglot")
     try:
+        # sqlglot does not know the short form `TABLE name`.
+        for token, following in reversed(list(pairwise(sqlglot.tokenize(sql, read=engine.parser or None)))):
+            is_short = token.token_type.name == "TABLE" and following.token_type.name != "L_PAREN"
+            if is_short and _QUERY_BEGINS.search(sql[: token.start]):
+                sql = f"{sql[: token.start]}select * from{sql[token.end + 1 :]}"
         return [
             (type(each).__name__, each) for each in sqlglot.parse_one(sql, read=engine.parser or None).walk()
         ]

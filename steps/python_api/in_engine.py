@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
+from comity.node.client import NodeError, NotFoundError
+from comity.node.client.forms import DatasetForm, TableReadForm
 from comity.protocol.spelling import with_article
 from comity.steps.course.course import Course
+from comity.steps.course.errors import WriteRefused, unanswered
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import Belongs, Target, opened
@@ -26,8 +29,6 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, Found, Measured
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.formats import is_batch_frame, unwritable
-
-log = logging.getLogger("comity")
 
 
 class InEngine(Place):
@@ -79,7 +80,9 @@ class InEngine(Place):
         elif permitted is not None:
             require_checkable(permitted, self.asset.columns or ())
             with opened(self._table, self.asset.name) as target:
-                self._before = look_before(target, permitted, self._parts, _names(course))
+                keys = (output.partition for output in course.form.outputs if output.asset == self.name)
+                also = [dict.fromkeys(self._belongs, key) for key in keys if key != self.asset.partition]
+                self._before = look_before(target, permitted, self._parts, _names(course), also)
 
     def table_of(self, value: object) -> object:
         if self.asset.writes_itself:
@@ -107,8 +110,8 @@ class InEngine(Place):
                 query = self._query
                 if not isinstance(query, Query):
                     query = stack.enter_context(as_query(query, target))
-                elif permitted is not None:
-                    self._warn_of_others(target, query)
+                else:
+                    self._require_declared(course, target, query)
                 published = publish(target, query, permitted, self._parts, asset.subject)
             contents, restricted = published.contents, published.restricted
         elif permitted is not None:
@@ -122,16 +125,35 @@ class InEngine(Place):
             course.record_kept({asset.slot: contents[asset.partition]}, restricted)[0] if contents else None
         )
 
-    def _warn_of_others(self, target: Target, query: Query) -> None:
-        """Only the caller knows whether a table that is no input belongs to a governed asset."""
-        read = tables_read(target.engine, query.sql)
+    def _require_declared(self, course: Course, target: Target, query: Query) -> None:
+        """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
+        engine, read = target.engine, tables_read(target, query.sql)
         for name in sorted(read.difference(target.among(read, self._known).values())):
-            said = "Comity: the query of %s reads %s, which is no input. Its columns have no classes, and no lineage."
-            log.warning(said, self.asset.name, target.engine.named(name))
+            reads = f"the query of {self.asset.name} reads {engine.named(name)}, which is no input"
+            if assets := _undeclared(course, replace(target, name=name).dataset()):
+                cure = f"It holds the governed asset {', '.join(assets)}: add that to inputs=[...]"
+                raise unwritable("query_invalid", f"{reads}. {cure}")
+            if course.has_permit:
+                target.warn(f"{reads}. Its columns have no classes, and no lineage.")
 
     def drop(self, course: Course) -> None:
         del course
         self._query = None
+
+
+def _undeclared(course: Course, dataset: DatasetForm | None) -> list[str]:
+    """The governed assets that the node knows in a table, if the step declares none of them."""
+    if dataset is None:
+        return []
+    inputs = sorted({entry.asset for entry in course.form.inputs})
+    outputs = sorted({entry.asset for entry in course.form.outputs})
+    try:
+        return course.client.table_read(TableReadForm(dataset, inputs, outputs)).undeclared
+    except NotFoundError:
+        # An earlier release of the node does not know this request.
+        return []
+    except NodeError as exc:
+        raise unanswered(WriteRefused, "the tables of the query cannot be looked up", exc) from exc
 
 
 def _names(course: Course) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import astuple
 
 from comity.node.store.by_asset import InputRow, OutputRow, VersionRow, rows_of
-from comity.node.store.notes import TableRow
+from comity.node.store.notes import Dataset, TableRow
 from comity.node.store.rows import (
     DAY_S,
     INCARNATION_BYTES,
@@ -421,6 +421,12 @@ class MemoryStore:
     def every(self, form: type, key: object, *, last: int = -1) -> list[Any]:
         newest = {astuple(row)[1]: row for row in self._of(form, key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
+
+    def assets_at(self, namespace: str, name: str) -> list[str]:
+        newest = {astuple(row)[:3]: row for row in self._of(Dataset)}
+        return sorted(
+            {row.asset for row in newest.values() if (row.namespace, row.name) == (namespace, name)}
+        )
 
     def leaves(self, first: int, end: int) -> list[bytes]:
         return [self._leaves[position] for position in range(first, min(end, len(self._leaves)))]

@@ -58,6 +58,17 @@ class DuckDB(Engine):
         self._functions: dict[str, Function] = {}
         self._raised: list[UnwritableError] = []
         self._locks, self._is_writing = ExitStack(), False
+        self._constraints: list[tuple[str, str]] = []
+        """The kind and the columns of each constraint of the table that is replaced."""
+
+    def said(self, error: Exception, *, hides: bool) -> str:
+        """DuckDB keeps no names of constraints, and quotes the values of keys. So their columns are named."""
+        if type(error).__name__ != "ConstraintException":
+            return super().said(error, hides=hides)
+        if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
+            return super().said(error, hides=False)
+        broken = [f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()]
+        return f"the new rows break the constraint {' or '.join(broken) or 'of a key'}"
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         try:
@@ -260,6 +271,11 @@ class DuckDB(Engine):
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
         """The old rows of a table without an index go last, so that a query can read them without a copy."""
         table, names = self.named(name), map(self.folded, columns)
+        self._constraints = self.run(
+            "select constraint_type, array_to_string(constraint_column_names, ', ') from duckdb_constraints()"
+            f" where {self._in(name)} union all select 'UNIQUE', 'index ' || index_name from duckdb_indexes()"
+            f" where is_unique and {self._in(name)}"
+        )
         plain = (
             "from duckdb_tables() join duckdb_databases() using (database_name)"
             f" where {self._in(name)} and index_count = 0 and type = 'duckdb'"

@@ -64,8 +64,8 @@ _JOINING: Final = {"jit": "off", "work_mem": "64MB"}
 """For Comity's own statements: a million hashes fit into memory, and compiling costs more than it saves."""
 _HASHING: Final = {**_JOINING, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
 """The planner takes hashes for cheap, and for often equal. A sort in parallel workers takes half the time."""
-_WITHOUT_VALUES: Final = ("08", "25", "40", "42501", "53", "55", "57")
-"""SQLSTATEs about connections, transactions, rights, resources and locks. The server's own text quotes no value."""
+_WITHOUT_VALUES: Final = ("08", "23", "25", "40", "42501", "53", "55", "57")
+"""SQLSTATEs about connections, constraints, transactions, rights, resources and locks. Their message has no value."""
 _TYPES: Final = """
 select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else format('%I.%I', nspname, t.typname) end,
   case when t.typcategory in ('S', 'E') then 'text' when exists (
@@ -106,7 +106,8 @@ with own as (select {table}::regclass as oid union select relid from pg_partitio
 select 'it is a view or a foreign table' from pg_class join own using (oid) where relkind not in ('r', 'p')
 union all select 'it has row-level security' from own where row_security_active(oid)
 union all select format('it has the trigger %I', tgname) from pg_trigger join own on own.oid = tgrelid
-  where not tgisinternal and tgenabled <> 'D' and tgtype & 12 <> 0
+  join pg_proc p on p.oid = tgfoid
+  where not (tgisinternal and pronamespace = 'pg_catalog'::regnamespace) and tgenabled <> 'D' and tgtype & 12 <> 0
 union all select format('it has the rule %I', rulename) from pg_rewrite join own on own.oid = ev_class
   where ev_type in ('3', '4')
 union all select format('a foreign key of %s points at it', conrelid::regclass)
@@ -116,7 +117,17 @@ union all select format('its column %I is generated', attname) from pg_attribute
 union all select format('%s inherits from it', inhrelid::regclass)
   from pg_inherits join own on own.oid = inhparent where inhrelid not in (select oid from own)
 """
-"""Triggers and rules count if they run on `INSERT` or `DELETE`."""
+"""Triggers and rules count if they run on `INSERT` or `DELETE`. Before version 15, inherited triggers are internal."""
+_WITHOUT_IDENTITY: Final = """
+select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' and pg_has_role(relowner, 'USAGE')
+from pg_class c
+where c.oid in (select {table}::regclass union select relid from pg_partition_tree({table}::regclass))
+  and relkind = 'r' and relreplident <> 'f' and pg_get_replica_identity_index(c.oid) is null and exists (
+    select from pg_publication, pg_get_publication_tables(pubname) published
+    where (pubdelete or pubupdate) and published.relid in (select c.oid union select pg_partition_ancestors(c.oid))
+  )
+"""
+"""The published partitions of a table that lack a replica identity, and whether Comity may give them one."""
 
 
 class PostgreSQL(Engine):
@@ -385,6 +396,15 @@ class PostgreSQL(Engine):
         ):
             self.run(f"create schema {self.quote(name[-2])}")
         self.run(f"create table {self.named(name)} as {query}")
+        self.allow_deletes(self.named(name))
+
+    def allow_deletes(self, table: str) -> None:
+        for partition, may_alter in self.run(_WITHOUT_IDENTITY.format(table=self.literal(table))):
+            statement = f"ALTER TABLE {partition} REPLICA IDENTITY FULL"
+            if not may_alter:
+                problem = f"{partition} is in a publication without a replica identity, so its rows cannot be deleted"
+                raise unwritable("table_not_replaceable", f"{problem}. Let its owner run {statement}")
+            self.run(statement)
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
         table, types, values = (
@@ -404,6 +424,7 @@ class PostgreSQL(Engine):
                 raise unwritable(
                     "columns_changed", f"{said}. Change that type, or cast the column in the query"
                 )
+        self.allow_deletes(table)
         self._execute(
             f"delete from {table} where {where or 'true'}; insert into {table} ({', '.join(map(self.quote, columns))})"
             f" overriding system value select {', '.join(values.values())} from {staged}"

@@ -17,7 +17,15 @@ from typing import Any, ClassVar, Final
 
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.adapters.other import Other
-from comity.steps.engines.port import PSEUDONYM_FORM, Computed, EngineFailedError, Function, Kind, new_name
+from comity.steps.engines.port import (
+    PSEUDONYM_FORM,
+    Computed,
+    EngineFailedError,
+    EngineUnavailableError,
+    Function,
+    Kind,
+    new_name,
+)
 from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
 
@@ -95,7 +103,7 @@ class Snowflake(Other):
                 self.run(f"put {self.literal(f'file://{file.as_posix()}')} @%{results}")
         self.run(f"copy into {results} from @%{results} file_format = (type = json) purge = true")
         if self.count(results) != self.count(keys):
-            raise EngineFailedError(
+            raise EngineUnavailableError(
                 f"Snowflake has not loaded all new values of {column!r}: materialize the asset again"
             )
         join = f"join {keys} on {keys}.k = {self._cell(column, kind)}"

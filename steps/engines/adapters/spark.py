@@ -24,6 +24,7 @@ from comity.steps.engines.port import (
     Computed,
     Engine,
     EngineFailedError,
+    EngineUnavailableError,
     Function,
     Kind,
     kind_among,
@@ -373,7 +374,9 @@ class Spark(Engine):
             ended.set()
             signs.join()
             if self._properties(staging).get("comity.writer") != writer:
-                raise EngineFailedError("another run has taken over the table: materialize the asset again")
+                raise EngineUnavailableError(
+                    "another run has taken over the table: materialize the asset again"
+                )
 
         (signs := threading.Thread(target=give_signs, daemon=True)).start()
         self._later(signs.join)

@@ -430,3 +430,13 @@ def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project)
     result = project.run(asset("out/lax", renamed, deps=[]), select=["out/lax"])
     assert "reads the table of patients, which is not an input" in failure(result, "out__lax")[0]
     assert ("lax",) not in project.sql("show tables from s")
+
+
+def test_a_wrong_statement_is_not_repeated(project):
+    def misspelled() -> comity.Query:
+        return comity.Query("select emial")
+
+    result = project.run(asset("out/export", misspelled, retry_policy=dg.RetryPolicy(max_retries=1)))
+    assert not any(event.is_step_up_for_retry for event in result.all_events)
+    text, metadata = failure(result, "out__export")
+    assert ("emial" in text, metadata["comity/outcome"]) == (True, "refuse")

@@ -154,7 +154,13 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
     }
 
 
-UNBOUNDED = {"/v1/governed-assets", "/v1/partner-assets", "/v1/kept-results", "/v1/out-of-date"}
+UNBOUNDED = {
+    "/v1/table-reads",
+    "/v1/governed-assets",
+    "/v1/partner-assets",
+    "/v1/kept-results",
+    "/v1/out-of-date",
+}
 """Every worker may read what policy covers, what partners publish, and the results and old versions of its assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
 

@@ -104,6 +104,7 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
     for row in rows:
         store.save(row)
     assert [store.find(notes.Dataset, "production", A, day) for day in "123"] == [rows[2], rows[1], None]
+    assert [store.assets_at("file", name) for name in "xz"] == [[], [A]]
     store.forget(notes.Dataset, "production", A, "1")
     assert [store.find(notes.Dataset, "production", A, day) for day in "12"] == [None, rows[1]]
 

@@ -345,3 +345,13 @@ def test_a_large_model_has_the_digest_of_its_engine(
     small, large = found
     assert small == content_digest(pa.table({"a": ["a" * 100] * 3}))
     assert (large.rows, large.bound_by, is_in_engine(large.media_type)) == (4, "table", True)
+
+
+def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
+    with duckdb.connect() as connection:
+        connection.execute(
+            "create table built as select 'p_' || md5('a') as id; create view seen as from built"
+        )
+        model = Adapted("duckdb", connection).model("from seen", exists=True)
+        with pytest.raises(UnwritableError, match="pseudonyms of its own table"):
+            narrow(model, permit_of("north/built", [], [TermForm("pseudonym", {"column": "id"})], VALUES))

@@ -187,6 +187,8 @@ def warehouse(
         if request.param == "postgres":
             with connection, connection.cursor() as cursor:
                 cursor.execute(
+                    "insert into main.growing table main.growing; analyze main.growing;"
+                    "delete from main.growing where ctid <> '(0,1)'; create publication growth for table main.growing;"
                     "create role reader; grant select on main.growing, main.reads_growing to reader;"
                     "alter default privileges in schema main grant select on tables to reader, public"
                 )
@@ -373,3 +375,12 @@ def test_a_snapshot_keeps_the_columns_of_dbt(warehouse: Warehouse) -> None:
 def test_batches_are_narrowed_one_by_one(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.daily"]
     assert (built.columns, built.columns_withheld, built.rows) == (["made"], ["name"], 3)
+
+
+def test_the_statistics_of_a_reduced_table_lose_its_withheld_values(warehouse: Warehouse) -> None:
+    if warehouse.kind == "postgres":
+        samples = (
+            "select most_common_vals::text from pg_stats where (tablename, attname) = ('growing', 'name')"
+        )
+        assert warehouse.rows(samples) == [(None,)]
+    assert warehouse.second.built["model.shop.growing"].warnings == []

@@ -15,7 +15,7 @@ from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitVal
 from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
 from comity.steps.engines.looking import Before, look_after
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
@@ -123,6 +123,7 @@ def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
     with pytest.raises(EngineFailedError) as raised:
         published(warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL)
     assert "mail.example" not in str(raised.value)
+    assert not isinstance(raised.value, EngineUnavailableError)
     assert warehouse.rows("export") == [(1, "ada@mail.example"), (2, "bo@mail.example")]
 
 
@@ -189,3 +190,40 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
             with pytest.raises(UnwritableError, match=r"(?i)column 'id' holds fields") as raised:
                 look_after(target, NO_EMAIL, {"": {}}, "", Before())
             assert raised.value.cause.code == "column_not_restrictable"
+
+
+@in_every_engine
+def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
+    with pytest.raises(EngineFailedError, match=r"(?i)misspelled") as raised:
+        published(warehouse, "export", "select misspelled as id", NO_EMAIL)
+    assert not isinstance(raised.value, EngineUnavailableError)
+
+
+def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
+    permit = replace(OBLIGED, obligations=OBLIGED.obligations[:1])
+    published(warehouse, "export", PEOPLE, permit)
+    before = warehouse.rows("export")
+    warehouse.run("create view {s}.seen as select * from {s}.export")
+    for sql in (
+        f"select * from {{s}}.seen union all {PEOPLE}",
+        "with a as (select * from {s}.export) select * from a",
+    ):
+        with pytest.raises(UnwritableError, match="pseudonyms of its own table"):
+            published(warehouse, "export", sql, permit)
+    published(warehouse, "export", f"{PEOPLE} where id in (select id from {{s}}.export)", permit)
+    assert warehouse.rows("export") == before
+
+
+@pytest.mark.parametrize("kind", ["date", "timestamp"])
+def test_the_key_of_a_day_a_month_or_a_year_finds_its_rows(warehouse, kind):
+    times = (
+        "('2023-02-28 10:00:00'), ('2023-02-01 10:00:00'), ('2023-03-01 10:00:00'), ('2024-01-01 10:00:00')"
+    )
+    warehouse.run(
+        f"create table {{s}}.t as select cast(n as {kind}) as seen from (values {times}) as given (n)"
+    )
+    with opened(warehouse.table("t"), "asset") as target, target.engine.transaction(writes=False):
+        counts = [
+            target.engine.count(target.rows({"seen": key})) for key in ("2023-02-28", "2023-02", "2023")
+        ]
+    assert counts == [1, 2, 3]

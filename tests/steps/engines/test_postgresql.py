@@ -16,7 +16,12 @@ import pytest
 import sqlalchemy
 
 import comity
-from comity.steps.engines.port import EngineFailedError
+from comity.node.client import TermForm
+from comity.steps.engines.connections import opened
+from comity.steps.engines.looking import Before, look_after
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.tables.formats import UnwritableError
+from permits import permit_of
 from publishing import KEY, only, pseudonyms, refusal, written
 from studies import eventually
 from warehouse_clinic import CODE, running_clinic, step
@@ -218,6 +223,13 @@ def test_a_table_whose_rows_reach_further_is_refused(warehouse):
     assert warehouse.rows("part") == [(2, "bo@mail.example")]
     warehouse.run("create trigger noting after delete on {s}.part for each row execute function {s}.f()")
     assert "the trigger noting" in refusal(warehouse, NEW, name="parts")
+    warehouse.run(
+        "drop trigger noting on {s}.part",
+        "create trigger inherited after insert on {s}.parts for each row execute function {s}.f()",
+        # PostgreSQL 12 to 14 mark it so.
+        "update pg_trigger set tgisinternal = true where tgrelid = '{s}.part'::regclass",
+    )
+    assert "the trigger inherited" in refusal(warehouse, NEW, name="part")
 
 
 def test_no_value_is_rounded_or_cut(warehouse):
@@ -343,3 +355,91 @@ def test_fields_count_inside_of_arrays_and_domains(warehouse):
         assert "'id' holds fields" in refusal(warehouse, f"select null::{kind} as id", only("id"), name="u")
     written(warehouse, "select array['a'] as id, '{}'::json as withheld", only("id"), name="u")
     written(warehouse, "select '{}'::json as id", name="whole")
+
+
+def test_a_lock_and_a_server_that_is_down_ask_for_a_retry(warehouse, address, tmp_path):
+    with holding(warehouse, "lock table {s}.t"), pytest.raises(EngineUnavailableError, match="55P03"):
+        written(with_settings(warehouse, address, "-c lock_timeout=10"), NEW)
+    with pytest.raises(EngineUnavailableError):
+        written(replace(warehouse, connection=lambda: psycopg2.connect(host=str(tmp_path))), NEW)
+
+
+SAMPLED = (
+    "create role {s}; grant all on schema {s} to {s}; set role {s}",
+    "create table {s}.p (id int, email text) partition by list (id)",
+    "create table {s}.p1 partition of {s}.p for values in (1); create table {s}.p2 partition of {s}.p default",
+    "insert into {s}.p select n % 2, 'ada@mail.example' from generate_series(1, 8) n",
+    "create index on {s}.p (lower(email)); create statistics {s}.more on id, email, upper(email) from {s}.p1",
+    "analyze {s}.p",
+)
+"""A table with partitions and all kinds of statistics. The role with the schema's name owns it."""
+BOTH = f"{NEW} union all select 1, 'cy@mail.example'"
+
+
+def has_samples(warehouse):
+    views = ("pg_stats", "pg_stats_ext", "pg_stats_ext_exprs")
+    return "@" in str(
+        [warehouse.run(f"select v::text from {view} v where schemaname = '{{s}}'") for view in views]
+    )
+
+
+@pytest.mark.parametrize("permit", [only("id"), pseudonyms("email")])
+def test_the_owner_takes_withheld_values_out_of_the_statistics(warehouse, address, permit, caplog):
+    warehouse.run(*SAMPLED)
+    assert has_samples(warehouse)
+    written(with_settings(warehouse, address, f"-c role={warehouse.schema}"), BOTH, permit, name="p")
+    assert (has_samples(warehouse), caplog.text) == (False, "")
+
+
+@pytest.mark.parametrize(
+    ("change", "sql"),
+    [
+        ("select", NEW),
+        ("select", f"{NEW} where false"),
+        ("alter table {s}.p alter email set statistics 0", BOTH),
+        ("alter statistics {s}.more set statistics 0", BOTH),
+        ("create index on {s}.p (upper(email)) where id = 0; analyze {s}.p", BOTH),
+    ],
+)
+def test_samples_that_analyze_leaves_need_a_superuser(warehouse, address, change, sql, caplog):
+    warehouse.run(*SAMPLED, change)
+    written(with_settings(warehouse, address, f"-c role={warehouse.schema}"), sql, only("id"), name="p")
+    assert has_samples(warehouse)
+    assert "Let a superuser run" in caplog.text
+    written(warehouse, sql, only("id"), name="p")
+    assert (has_samples(warehouse), len(caplog.records)) == (False, 1)
+
+
+def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
+    warehouse.run(*SAMPLED, "update {s}.p set email = null")
+    reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
+    for role, stays in ((reader, True), (warehouse, False), (reader, False)):
+        with opened(role.table("p1"), "out") as target:
+            look_after(target, only("id"), {"": {}}, "", Before())
+        assert (has_samples(warehouse), caplog.text.count("Let the owner run ANALYZE")) == (stays, 1)
+
+
+def test_hidden_rows_pass_no_threshold(warehouse, address):
+    warehouse.run("alter table {s}.t enable row level security")
+    permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "id", "rows": 2})])
+    reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
+    with opened(reader.table("t"), "out") as target, pytest.raises(UnwritableError, match="may hide rows"):
+        look_after(target, permit, {"": {}}, "", Before())
+
+
+@pytest.mark.parametrize("via_root", [False, True])
+def test_a_published_table_is_written_again(warehouse, address, via_root):
+    warehouse.run(*SAMPLED)
+    warehouse.run(
+        "grant all on {s}.t to {s}",
+        f"create publication {{s}} for all tables with (publish_via_partition_root = {via_root})",
+    )
+    writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
+    try:
+        for name in ("new", "new", "p"):
+            written(writer, NEW, name=name)
+        assert refusal(writer, NEW).endswith(".t REPLICA IDENTITY FULL")
+        warehouse.run("alter table {s}.t add primary key (id)")
+        written(writer, NEW)
+    finally:
+        warehouse.run("drop publication {s}")

@@ -5,8 +5,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from comity.steps.engines.port import EngineFailedError
+from comity.node.client import TermForm
+from comity.steps.engines.connections import opened
+from comity.steps.engines.looking import look_after, look_before
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.tables.formats import UnwritableError
+from permits import permit_of
 from publishing import only, pseudonyms, refusal, written
 from warehouses import in_engines, warehouse_of
 
@@ -141,3 +145,34 @@ def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zo
     assert write(8, "08 12:00:00") == 2
     with pytest.raises(UnwritableError, match="rows of no partition"):
         write(8, "09 00:00:00")
+
+
+def test_a_broken_constraint_is_named_without_its_values(warehouse):
+    sql = f"{NEW} union all {NEW} union all select 3, null"
+    for number, constraint in enumerate(("unique", "check (length(email) < 3)", "not null")):
+        warehouse.run(f"create table {{s}}.t{number} (id int, email text {constraint})")
+        with pytest.raises(EngineFailedError, match="email") as caught:
+            written(warehouse, sql, only("id", "email"), name=f"t{number}")
+        assert not isinstance(caught.value, EngineUnavailableError)
+        assert "mail.example" not in str(caught.value)
+
+
+def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
+    permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "ward", "rows": 2})])
+    warehouse.run("create table {s}.weeks (week text, ward text)")
+
+    def look(key, *rows):
+        with opened(warehouse.table("weeks"), "out") as target:
+            before = look_before(target, permit, parts := {key: {"week": key}})
+            for row in rows:
+                warehouse.run(f"insert into {{s}}.weeks values {row}")
+            return look_after(target, permit, parts, "", before)[key].rows
+
+    with pytest.raises(UnwritableError, match="new rows of no partition of this run: 2"):
+        look("W1", ("1", "a"), ("1", "a"))
+    assert look("2") == 0
+    assert "no row of the partition 2" in caplog.text
+    for arguments in (("1", ("3", "rare")), ("W3",)):
+        with pytest.raises(UnwritableError, match=r"min_group_rows .* rows of no partition"):
+            look(*arguments)
+    assert look("4", ("4", "a"), ("4", "a")) == 2

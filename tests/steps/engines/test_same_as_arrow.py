@@ -226,7 +226,7 @@ def test_a_look_at_a_written_table_counts_persons(warehouse):
     table = pa.table(SPELLED)
     warehouse.run(f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(SPELLED, 'text'))}")
     with opened(warehouse.table("t"), "asset") as target:
-        with pytest.raises(UnwritableError, match=r"by min_group_rows of 'ward': 19"):
+        with pytest.raises(UnwritableError, match=r"(?i)by min_group_rows of 'ward': 19"):
             look_after(target, permit_for("ward patient"), {"": {}}, "", Before())
         with pytest.raises(UnwritableError, match="no look at a table confirms"):
             look_after(target, permit_for("ward"), {"": {}}, "", Before())

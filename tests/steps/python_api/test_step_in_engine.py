@@ -1,5 +1,11 @@
 """`comity.step` with tables in an engine."""
 
+import pickle
+import subprocess
+import sys
+
+import duckdb
+import pandas as pd
 import pytest
 
 import comity
@@ -66,10 +72,63 @@ def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path
         block.read("patients")
 
 
-def test_a_query_that_reads_another_table_than_its_inputs_gets_a_warning(clinic, caplog):
+def write(node, asset, value, **options):
+    with step(node, outputs=[asset], **options) as block:
+        block.write(asset.name, value)
+
+
+def test_an_undeclared_table_is_refused_if_it_is_governed_and_else_gets_a_warning(clinic, caplog):
     node, warehouse, patients = clinic
-    export = comity.Asset("own/copy", table=warehouse.table("copy"))
-    for inputs, warnings in (([patients], 0), ([], 1)):
-        with step(node, inputs=inputs, outputs=[export]) as block:
-            block.write("own/copy", warehouse.query("select ward from {s}.patients"))
-        assert caplog.text.count('"patients", which is no input') == warnings
+    (connection := warehouse.connection()).execute(
+        f"use {warehouse.schema}; create table codes as select 1 as n"
+    )
+    export = comity.Asset("own/copy", table=comity.Table("copy", connection))
+    for sql in ("from PATIENTS", "table patients", "with patients as (from patients) from patients"):
+        with pytest.raises(comity.WriteRefused, match="holds the governed asset patients: add") as raised:
+            write(node, export, comity.Query(sql))
+        assert (raised.value.codes, raised.value.retryable) == (["query_invalid"], False)
+    with pytest.raises(comity.WriteRefused, match="holds the governed asset"):
+        write(node, comity.Asset("ungoverned", table=export.table), comity.Query("from patients"))
+    write(node, export, comity.Query("select id as n from patients"), inputs=[patients])
+    write(node, export, comity.Query("with Patients as (from copy), b as (from patients) from b"))
+    assert "no input" not in caplog.text
+    write(node, export, comity.Query("from codes"))
+    assert '"codes", which is no input' in caplog.text
+    node.comity("observe", "start", "own/copy")
+    write(node, export, comity.Query("select id as n from patients"))
+
+
+def test_an_empty_partition_may_be_written_beside_a_full_one(clinic):
+    node, warehouse, _ = clinic
+    table = warehouse.table("both", partition_column="ward")
+    wards = [comity.Asset("own/both", partition=key, table=table, writes_itself=True) for key in "AB"]
+    with step(node, outputs=wards) as block:
+        warehouse.run("""create table {s}."both" as select 'B' as ward""")
+    assert [version.rows for version in block.versions] == [0, 1]
+
+
+HOLDER = "import duckdb, sys; held = duckdb.connect(sys.argv[1]); print(flush=True); sys.stdin.read()"
+
+
+def test_a_locked_file_asks_for_a_retry_and_a_mistake_does_not(clinic, tmp_path):
+    node, file, query = clinic[0], tmp_path / "locked.duckdb", comity.Query("select 1 as n")
+    asset = comity.Asset("own/locked", table=comity.Table("locked", lambda: duckdb.connect(file)))
+
+    def failure(*arguments, **options):
+        with pytest.raises(comity.StepRefused) as raised:
+            write(node, *arguments, **options)
+        error = pickle.loads(pickle.dumps(raised.value))  # noqa: S301  its own bytes
+        return error.outcome, error.retryable
+
+    write(node, asset, query)
+    assert failure(asset, comity.Query("select misspelled")) == ("refuse", False)
+    unset = comity.Asset("own/unset", table=comity.Table("t", lambda: {}["URL"]))
+    assert failure(unset, query) == ("refuse", False)
+    other, frame = comity.Asset("own/other"), pd.DataFrame({"n": [1]})
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLDER, file], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        holder.stdout.readline()
+        assert failure(asset, query) == ("unavailable", True)
+        assert failure(other, frame, inputs=[asset], store=tmp_path) == ("unavailable", True)
+        assert failure(other, frame, store=comity.DuckDB(file, busy_max_s=0.05)) == ("unavailable", True)

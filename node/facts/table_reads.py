@@ -1,0 +1,22 @@
+"""Tells whether a table in an engine holds a governed asset, by the places that writers have reported."""
+
+from __future__ import annotations
+
+from comity.node.client.forms import TableReadAnswer, TableReadForm
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, governs, named_here
+
+
+def undeclared_assets(core: Core, form: TableReadForm) -> TableReadAnswer:
+    """The assets in a table that a step has to declare before it reads the table. Audit mode requires none."""
+    observed, outputs = core.observed(), [asset_id(core, name) for name in form.outputs]
+    if all(map(observed.covers, outputs)):
+        return TableReadAnswer([])
+    assets = core.coalitions.first.store.assets_at(form.dataset.namespace, form.dataset.name)
+    declared = {*outputs, *(asset_id(core, name) for name in form.inputs)}
+    if declared.intersection(assets):
+        return TableReadAnswer([])
+    enforced = [asset for asset in assets if not observed.covers(asset)]
+    coalitions = core.coalitions.present()
+    governed = [asset for asset in enforced if any(governs(coalition, asset) for coalition in coalitions)]
+    return TableReadAnswer([named_here(core, asset) for asset in governed])

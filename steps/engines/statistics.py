@@ -1,0 +1,93 @@
+"""PostgreSQL's statistics keep samples of old rows, and show them to everybody who may read the table."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client import PermittedOutput
+from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.port import Engine, EngineFailedError
+from comity.steps.permits.nested_fields import unrestrictable
+
+LOCK_WAIT: Final = "10s"
+"""Longest wait for another writer. The table is committed by then, and its record waits."""
+_SAMPLED: Final = """
+with recursive below as (
+  select {table}::regclass::oid as oid union select inhrelid from pg_inherits join below on inhparent = oid
+), family as (select oid from below union select inhparent from pg_inherits join family on inhrelid = oid),
+parts as (
+  select oid, oid as base from family
+  union select indexrelid, oid from pg_index join family on indrelid = oid where indexprs is not null
+)
+select (pg_identify_object(c.tableoid, base, 0)).identity, c.oid,
+  pg_has_role(relowner, 'USAGE') or pg_has_role(datdba, 'USAGE'),
+  (reltuples <= 0 and (relkind <> 'p' or relpages < 0))
+  or exists (select from pg_attribute where attrelid = c.oid and attnum > 0 and attstattarget = 0 and not attisdropped
+    and (c.oid <> base or attname in ({columns})))
+  or exists (select from pg_statistic_ext e where stxrelid = c.oid and to_jsonb(e) ->> 'stxstattarget' = '0')
+from parts join pg_class c using (oid) join pg_namespace n on n.oid = relnamespace
+  join pg_database on datname = current_database(),
+lateral (
+  select count(*) as seen from pg_stats where (schemaname, tablename) = (nspname, relname) and null_frac < 1
+  and (c.oid <> base or attname in ({columns}))
+) samples
+where seen > 0 or (reltuples >= 0 and (row_security_active(base) or not has_table_privilege(base, 'SELECT')))
+  or exists (select from pg_statistic_ext e where stxrelid = c.oid and to_jsonb(e) ->> 'stxstattarget' = '0')
+"""
+"""The partitions, parents and indexes of a table that have samples of some columns, or hide them from the role.
+
+Each comes with its table, whether the role may analyze it, and whether `ANALYZE` leaves its samples: it has no rows,
+or a statistics target of 0.
+"""
+
+
+def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -> list[str]:
+    """Remove the samples that a permit does not allow from a committed table with the columns of some rows.
+
+    Returns warnings if some may stay.
+    """
+    engine, allowed = rows.engine, rows.allowed_columns(permitted)
+    nested = unrestrictable(
+        (name for name in allowed if engine.kind(rows.types[name]) == "nested"), permitted
+    )
+    harmless = set[str]() if permitted.obligations else allowed.keys() - nested
+    columns = ", ".join(engine.literal(name) for name in rows.names if name not in harmless)
+    if engine.dialect != "postgresql" or not columns:
+        return []
+    query = _SAMPLED.format(table=engine.literal(table), columns=columns)
+    try:
+        with engine.shielded("Comity could not renew them", hides=True), engine.transaction(writes=True):
+            cures = _renew(engine, query)
+    except EngineFailedError as exc:
+        cures = [f"{exc}. Run ANALYZE {table}"]
+    return [
+        f"the statistics of {table} may still show withheld values, as in pg_stats. {cure}" for cure in cures
+    ]
+
+
+def _renew(engine: Engine, query: str) -> list[str]:
+    """Analyze the tables with samples. Returns what is left for another role to do."""
+    engine.run(f"set local lock_timeout = '{LOCK_WAIT}'")
+    owned = {table: is_owned for table, _, is_owned, _ in engine.run(query)}
+    if own := ", ".join(sorted(table for table in owned if owned[table])):
+        engine.run(f"analyze {own}")
+    others = ", ".join(sorted(table for table in owned if not owned[table]))
+    cures = [f"Let the owner run ANALYZE {others}"] if others else []
+    stale = ", ".join(str(number) for _, number, _, is_stale in engine.run(query) if is_stale)
+    if not stale:
+        return cures
+    ((is_superuser, has_expressions),) = engine.run(
+        "select current_setting('is_superuser')::boolean, to_regclass('pg_stats_ext_exprs') is not null"
+    )
+    removal = (
+        f"delete from pg_statistic where starelid in ({stale});"
+        f" update pg_statistic_ext_data set stxdmcv = null{', stxdexpr = null' if has_expressions else ''}"
+        f" where stxoid in (select oid from pg_statistic_ext where stxrelid in ({stale}))"
+    )
+    if not is_superuser:
+        return [
+            *cures,
+            f"ANALYZE skips empty tables and a statistics target of 0. Let a superuser run: {removal}",
+        ]
+    engine.run(f"{removal}; analyze {own}")
+    return cures
