@@ -49,7 +49,9 @@ class Edition(enum.IntEnum):
     Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
     Authors and reviewers of code follow from signed records. A coalition can recognise another."""
     FIFTH = 5
-    """A version that is sealed, or whose copy waits for its own approval, has a salted digest."""
+    """A version that is sealed, or whose copy waits for its own approval, has a salted digest.
+
+    A copy of a column under another name gets the classes and the replacements of that column."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,10 @@ CHANGES: Final = {
         (
             "New versions that are sealed or under each_version get a salted digest, which confirms no guess. Steps of"
             " earlier releases can neither write nor read them."
+        ),
+        (
+            "A column that holds the values of a classed input column gets its classes, and is withheld or replaced"
+            " like that column. Until now, steps only warn of such a copy. To keep a copy, list it as plain."
         ),
     ),
 }
@@ -136,6 +142,8 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             parents = len(body.classes) * second
             sources = sum(each.source is not None for each in body.classes)
             yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
+            has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
+            yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
             yield from chain.from_iterable(_of_class(each, parents, bounds, third) for each in body.classes)
         case Ask():
             yield Excess("lineage", body.lineage, second)

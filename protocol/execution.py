@@ -78,12 +78,14 @@ class Item(Form, frozen=True):
 class ColumnNote(Form, frozen=True):
     """The requester's word on one column of an output: further classes, and the columns of inputs that it is made from.
 
-    A note can only add classes to the column.
+    A note can only add classes to the column. `copy_of` names columns of inputs whose values the step has seen in it:
+    an obligation that replaces one of them also replaces this column.
     """
 
     name: ColumnName
     classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     sources: Columns = ()
+    copy_of: Columns = ()
 
 
 class Vouched(Form, frozen=True):

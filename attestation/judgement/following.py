@@ -155,6 +155,21 @@ def _gives(bundle: CompiledPolicy, label: Label) -> bool:
     return not label[1] or (rule is not None and bool(rule.columns or _keys_named(bundle, label[1])))
 
 
+def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
+    """The columns of an asset that a policy calls plain by name, as does each policy that may have given a class."""
+
+    def plain_in(bundle: CompiledPolicy) -> set[bytes]:
+        rule = bundle.rule_for(asset)
+        return {
+            column_key(column.name)
+            for column in (rule.classed() if rule else ())
+            if column.column_class == PLAIN
+        }
+
+    named = set[bytes]().union(*map(plain_in, governance.bundles))
+    return named.intersection(*(plain_in(bundle) for bundle in governance.bundles if _gives(bundle, label)))
+
+
 def inherited(
     governance: Governance,
     sources: Iterable[Source],

@@ -50,6 +50,7 @@ from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.judgement.reviews import Counted, Signed, counted, statements
 from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
+from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import CodeFacts
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
@@ -418,7 +419,7 @@ def _outcome(
     full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
     for working in said:
-        outcome = meet(outcome, working.outcome, full)
+        outcome = meet(outcome, with_copies(working.outcome, group.column_notes), full)
     if outcome.mode is Mode.DEFER and bearing.notes:
         outcome = meet(outcome, Findings(list(bearing.notes)).outcome(full), full)
     is_needed = outcome.mode is Mode.DEFER and any(need.code == VOUCHER for need in outcome.needs)

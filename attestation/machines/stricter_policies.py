@@ -19,6 +19,7 @@ from comity.attestation.judgement.lineage import owner_policies
 from comity.attestation.machines.aftermath import is_as_strict
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import (
     CodeFacts,
     ColumnFacts,
@@ -230,7 +231,10 @@ def _outcomes(
         evaluate(rules, _request(holdings, governance, bundle, made, intent, state))
         for rules, bundle in to_evaluate
     )
-    return [outcome for outcome in outcomes if not isinstance(outcome, PolicyFault)]
+    notes = [
+        note for group in intent.body.classes if group.asset == made.body.asset for note in group.column_notes
+    ]
+    return [with_copies(outcome, notes) for outcome in outcomes if not isinstance(outcome, PolicyFault)]
 
 
 def _request(

@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from comity.protocol.outcome import Obligation
-from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import CONDITIONS, for_columns
+import msgspec
+
+from comity.protocol.column_classes import column_key
+from comity.protocol.execution import ColumnNote
+from comity.protocol.outcome import Obligation, Outcome, union
+from comity.protocol.spelling import column_as_written, column_spelled
+from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, columns_of, for_columns
 
 
 class Classed(Protocol):
@@ -46,3 +50,22 @@ def with_columns(
     if not names and obligation.code in CONDITIONS:
         return [obligation]
     return [Obligation(obligation.code, each) for each in for_columns(obligation.parameters, names)]
+
+
+def with_copies(outcome: Outcome, notes: Sequence[ColumnNote]) -> Outcome:
+    """An outcome whose replacements also name the copies of their columns."""
+    copies = [note for note in notes if note.copy_of]
+    added: list[Obligation] = []
+    for obligation in outcome.obligations if copies else ():
+        if obligation.code in REPLACEMENTS:
+            replaced = {column_key(column_spelled(name)) for name in columns_of(obligation.parameters)}
+            names = [note.name for note in copies if replaced.intersection(map(column_key, note.copy_of))]
+            lacking = [column_as_written(name) for name in names if column_key(name) not in replaced]
+            added += (
+                Obligation(obligation.code, named) for named in for_columns(obligation.parameters, lacking)
+            )
+    return (
+        msgspec.structs.replace(outcome, obligations=union(outcome.obligations, tuple(added)))
+        if added
+        else outcome
+    )

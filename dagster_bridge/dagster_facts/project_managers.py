@@ -11,8 +11,9 @@ import copy
 import gc
 import importlib
 import re
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
@@ -30,6 +31,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     partition_loading_context,
     values_in,
 )
+from comity.dagster_bridge.dagster_facts.step_facts import named_inputs
 from comity.protocol.identifiers import sha256
 from comity.steps.project_stores.kept_content import KeptTable
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
@@ -464,3 +466,34 @@ class ValuesThrough(AssetValueLoader):
         super().__exit__(*exc)  # type: ignore[no-untyped-call]
         # Dagster leaves the databases of its contexts to the garbage collector, and only this thread may close them.
         gc.collect()
+
+
+def loaded_by_other_ops(
+    context: StepExecutionContext,
+) -> Iterator[tuple[dg.AssetKey, Callable[[str], object]]]:
+    """The inputs of the graph around an op that only its other ops load, each with a loader of a partition."""
+    assets = context.assets_def
+    if assets is None or context.node_handle.parent is None:
+        return
+
+    def load(key: dg.AssetKey, input_def: Any, partition: str) -> object:
+        upstream = {key: context.job_def.asset_layer.get(key).assets_def}
+        loader: Any = dg.AssetValueLoader(upstream, instance=context.instance)
+        with loader:
+            return loader.load_asset_value(
+                key,
+                python_type=input_def.dagster_type,
+                partition_key=partition or None,
+                input_definition_metadata=dict(input_def.metadata),
+                resource_config=context.run_config.get("resources"),
+            )
+
+    own = set(named_inputs(context, loaded=True))
+    for name, key in assets.keys_by_input_name.items():
+        node: Any = assets.node_def
+        inner = name
+        while isinstance(node, dg.GraphDefinition):
+            target = node.get_input_mapping(inner).maps_to
+            node, inner = node.node_named(target.node_name).definition, target.input_name
+        if key not in own and not node.input_def_named(inner).dagster_type.is_nothing:
+            yield key, partial(load, key, node.input_def_named(inner))

@@ -29,8 +29,9 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
-from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
+from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
+from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
@@ -67,6 +68,7 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
+from comity.steps.course.comparing import advise
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import with_sources
@@ -120,6 +122,7 @@ class _Entry:
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     asked: bool = False
+    in_audit_mode: bool = False
     stated: frozenset[str] = frozenset()
     step: GovernedStep | None = None
 
@@ -157,6 +160,8 @@ class Gate:
         step = self.step(context)
         if step is not None:
             step.begin(context)
+            if step.has_permit:
+                note_inputs_of_graph(step, context)
         elif in_test():
             say_ungoverned(context)
         return WatchedResults(context, step, self.names)
@@ -168,6 +173,23 @@ class Gate:
             GovernanceFailure: Dagster may see none of it.
         """
         return WatchedResults(context, self.step(context), self.names).look(event)
+
+    def looked_at(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
+        """An output after a look at its values: for copies under a permit, and for advice in audit mode."""
+        step, key = (
+            self.step(context),
+            context.step.step_output_named(output.output_name).properties.asset_key,
+        )
+        if key is None:
+            return output
+        if self._entry(context).in_audit_mode and output.value is not None:
+            advise(self.client(), name_in(context, key), lambda: output.value)
+        if step is None or not step.has_permit:
+            return output
+        before, output = step.answer.outcome, compared(step, context, key, output)
+        if step.answer.outcome != before:
+            _lower_outcome(context, step.answer.outcome)
+        return output
 
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
@@ -345,6 +367,7 @@ class Gate:
             if not isinstance(exc, DENIED) and self._is_observed(facts):
                 return None
             raise not_asked(where, exc) from exc
+        self._entry(context).in_audit_mode = answer.in_audit_mode
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
         if answer.outcome in GOES_AHEAD:

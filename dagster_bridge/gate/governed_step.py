@@ -139,10 +139,21 @@ class GovernedStep(Course):
             self._begin_outputs(context)
         self.client.work_begins(context.log.warning)
 
+    def begin_again(self, context: StepExecutionContext) -> None:
+        """Repeat the checks that depend on the permit, after a second decision has narrowed it."""
+        if self.withholds:
+            self._check_types(context)
+        recorded = {asset for asset, _ in self.done}
+        for name, key in self.outputs_of(context):
+            held = self.held(context, key) if self.lakes.get(key) else None
+            if held is not None and held.permitted.asset not in recorded:
+                self.lakes[key] = lake_outputs(self, context, name, held)
+
     def require_promotable(self, slot: Slot) -> None:
         self.checks.require_none_bars(asset_spelled(slot.name))
 
     def recorded(self, version: NewVersion) -> None:
+        Course.recorded(self, version)
         self.checks.promoted(asset_spelled(version.slot.name), version.slot.partition, version.actuation)
 
     def require_storable(

@@ -7,13 +7,12 @@ If the node records nothing, the data stay in the store, but no governed step ac
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import NoneType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Final, cast
 
 import dagster as dg
 
@@ -32,38 +31,36 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     of_partition,
     partitions_in,
     replace_at_once,
-    replaces_whole,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
 from comity.dagster_bridge.gate import engine_outputs
-from comity.dagster_bridge.gate.dbt_models import content_of, say_set_aside
+from comity.dagster_bridge.gate.compared_values import with_value
+from comity.dagster_bridge.gate.dbt_models import say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
+from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
-from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
-from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
+from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
 from comity.node.client.engine_types import is_in_engine
-from comity.protocol.spelling import with_article
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
+from comity.steps.course.output import KeptOutput
+from comity.steps.course.versions import NewVersion
 from comity.steps.engines.port import EngineFailedError
-from comity.steps.engines.restricting import taken_out
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
-from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
-from comity.steps.storage.port import UNBOUND, Measured, Slot, WrittenFile, with_older_rows
-from comity.steps.tables.formats import UnhashableError, UnwritableError, is_batch_frame
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at
+from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.tables.formats import UnwritableError, is_batch_frame
 
-if TYPE_CHECKING:
-    from comity.node.client.subject_index import Subjects
-    from comity.steps.permits.restriction import Restricted
+_NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
 
 
 class ProjectStores:
@@ -72,23 +69,20 @@ class ProjectStores:
     def __init__(self) -> None:
         self._opened: dict[tuple[str, str], ExitStack] = {}
         """The databases that stay open while an output is stored, by run and step."""
-        self._subjects: dict[tuple[str, str], Mapping[str, Subjects]] = {}
-        """The subjects in each partition of the output that is being stored, by run and step."""
-        self._given: dict[tuple[str, str], tuple[Held, Given]] = {}
+        self._given: dict[tuple[str, str], ManagedOutput] = {}
         """The values that an IO manager has got and not yet stored, by run and step."""
 
     def left(self, context: StepExecutionContext) -> None:
         """Close the database that a step has kept open."""
         self._opened.pop((context.run_id, context.step.key), ExitStack()).close()
-        self._subjects.pop((context.run_id, context.step.key), None)
-        held, given = self._given.pop((context.run_id, context.step.key), (None, None))
-        if held and given and given.restricted is not None and given.restricted.columns_withheld:
+        output = self._given.pop((context.run_id, context.step.key), None)
+        if output and (given := output.given) and given.restricted and given.restricted.columns_withheld:
             context.log.warning(
                 "Comity: the IO manager of %s got the table without %s: %s. If its store needs these columns, change"
                 " the table in the store.",
-                held.permitted.asset,
+                output.held.permitted.asset,
                 ", ".join(given.restricted.columns_withheld),
-                held.rules(),
+                output.held.rules(),
             )
 
     @as_failures()
@@ -102,6 +96,15 @@ class ProjectStores:
         key = input_key(context.step_context, context.name)
         if step is None or key is None:
             return manager.load_input(context)
+        name, value = name_in(context.step_context, key), self._verified(step, manager, context, key)
+        if dict(step.outputs_of(context.step_context)):
+            with refusing(ReadRefused, f"{name} is not read", step.answer):
+                step.note_loaded(name, value, context.name)
+        return value
+
+    def _verified(
+        self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey
+    ) -> object:
         name = name_in(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.verifies(name)
         in_engine = EngineInput(step, step.tables, context.step_context, key)
@@ -153,6 +156,8 @@ class ProjectStores:
     def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """An output without its metadata and tags, if the step has seen values that are sealed, or withheld."""
         step = cast("Gate", gate).step(context)
+        with as_storing(context, output.output_name), as_failures():
+            output = cast("Gate", gate).looked_at(context, output)
         if step is None or not step.has_permit or not (step.withholds or step.has_sealed):
             return output
         bare, taken = bare_output(output)
@@ -197,19 +202,13 @@ class ProjectStores:
 
         name, at = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
-        permitted = step.require_storable(context, output.output_name, key, has_value=True)
-        held = cast("Held", held)
+        step.require_storable(context, output.output_name, key, has_value=True)
+        held, managed = cast("Held", held), ManagedOutput(step, context, key, manager, output)
         try:
             step.require_same_code()
             step.checks.require_none_bars(name)
             self._opened[at] = keep_open(manager, context, output)
-            lakes = list(step.lakes.get(key, {}).values())
-            value, given = value_to_store(context, manager, output, permitted, held, lakes)
-            table = step.tables.table(context, key)
-            given = replace(given, hashes=table is None or table.digest or not held.permitted.unbound)
-            value, self._subjects[at] = subjects_of(
-                context, key, value, keeps_class=given.restricted is not None
-            )
+            managed.hand_over()
         except UnwritableError as exc:
             if exc.cause.code == NOT_ENFORCEABLE:
                 raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
@@ -220,16 +219,13 @@ class ProjectStores:
                 WriteRefused, f"{name} is not written, and the previous version stays", exc
             ) from exc
         replace_at_once(manager)
-        self._given[at] = held, given
-        if value is output.value:
-            return output
-        return type(output)(
-            value, output.output_name, output.metadata, data_version=output.data_version, tags=output.tags
-        )
+        self._given[at] = managed
+        return with_value(output, managed.value)
 
     def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
         """Spark computes a frame only while its IO manager writes it."""
-        _, given = self._given.get((context.run_id, context.step.key), (None, None))
+        managed = self._given.get((context.run_id, context.step.key))
+        given = managed.given if managed is not None else None
         if given is None or given.restricted is None or not is_batch_frame(output.value):
             return None
         from comity.steps.project_stores.spark_frames import without_values
@@ -258,7 +254,15 @@ class ProjectStores:
                     permitted = step.permitted(name_in(step_context, key), partition)
                     if not permitted.unbound:
                         step.require_recordable(permitted, step_context, output.output_name)
-                say_of_partitions(step_context, key, _recorded(step, context, found, restricted))
+                say_of_partitions(
+                    step_context,
+                    key,
+                    _told(
+                        step,
+                        context,
+                        step.record_kept({Slot(tuple(key.path), p): c for p, c in found.items()}, restricted),
+                    ),
+                )
         else:
             self._record_kept(step, context, key, output)
 
@@ -270,112 +274,66 @@ class ProjectStores:
         manager = _keeper(step_context, key, output)
         if isinstance(manager, BindsContent):
             return
-        name, partitions = name_in(step_context, key), partitions_in(context)
-        _, given = self._given.pop((step_context.run_id, step_context.step.key), (None, None))
-        restricted = given.restricted if given is not None else None
-        permitted = {partition: step.permitted(name, partition) for partition in partitions}
-        held = cast("Held", step.held(step_context, key))
-        built = step.dbt.built(name) if step.dbt is not None else None
-        if built is not None:
-            restricted = taken_out(built.columns_withheld, built.rows_withheld, permitted[partitions[0]])
-            say_set_aside(context.log, name, built)
-        elif step.dbt is not None:
-            # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
-            if text := held.obstacle(NoneType):
-                raise refused_late(held, text)
-            step.require_storable(step_context, output.output_name, key, has_value=False)
-
-        def content(partition: str) -> Measured:
-            if built is not None:
-                return with_older_rows(content_of(built, partition), kept=built.keeps_rows)
-            one = replace(held, permitted=permitted[partition])
-            found = _content(manager, context, output.value, one, given)
-            if given is not None and given.is_counted and found.rows and len(partitions) == 1:
-                return with_older_rows(found, kept=found.rows > given.rows)
-            return with_older_rows(
-                found, kept=bool(step.form.inputs) and _may_add(manager, one, given, output.value)
-            )
-
+        name, held = name_in(step_context, key), cast("Held", step.held(step_context, key))
+        managed = self._given.pop((step_context.run_id, step_context.step.key), None)
+        kept = managed or _stored_by_work(step, step_context, key, output)
+        if isinstance(kept, ManagedOutput):
+            kept.storing = context
         try:
-            found = [each.stored(given) for each in step.lakes.get(key, {}).values() if given is not None]
-            found = found or [_tried(context.log, name, content, partition) for partition in partitions]
+            kept.check()
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
             if manager is None or held.place is not None:
                 raise refused_late(held, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
-        if given is not None and not step.lakes.get(key):
-            rows = sum(each.rows for each in found)
-            found = [replace(each, older_columns=given.older_columns(each.columns, rows)) for each in found]
-        if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
-            found = [replace(each, subjects=subjects[p]) for p, each in zip(partitions, found, strict=True)]
-        if given is not None:
+        if managed is not None:
             step.tables.beside_value(step_context, key, held)
         # Other processes must not wait for the database while the node is asked.
         self.left(step_context)
-        unbound = any(each.bound_by == "nothing" for each in found)
+        unbound = any(map(_is_unbound, kept.versions))
         if unbound:
-            step.require_recordable(permitted[partitions[0]], step_context, output.output_name)
+            step.require_recordable(kept.permitted[0], step_context, output.output_name)
         if unbound and not step.answer.records_unbound:
             require_no_subjects(step_context, key, step.answer)
-            unrecorded: Metadata = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
-            said = {each: {**step.output_metadata(permitted[each]), **unrecorded} for each in partitions}
+            metadata = {one.partition: step.output_metadata(one) | _NOT_BOUND for one in kept.permitted}
         else:
-            said = _recorded(step, context, dict(zip(partitions, found, strict=True)), restricted)
-        say_of_partitions(step_context, key, said)
+            kept.record()
+            metadata = _told(step, context, kept.versions)
+        say_of_partitions(step_context, key, metadata)
 
 
-def _recorded(
-    step: GovernedStep,
-    context: dg.OutputContext,
-    found: Mapping[str, Measured],
-    restricted: Restricted | None,
+def _stored_by_work(
+    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
+) -> KeptOutput:
+    """Hand over an output that dbt or its function has stored."""
+    name, kept = name_in(context, key), cast("KeptOutput", ManagedOutput(step, context, key, None, output))
+    if step.dbt is not None and (built := step.dbt.built(name)) is not None:
+        say_set_aside(context.log, name, built)
+        kept = ModelOutput(step, slots_of(context, key), built)
+    elif step.dbt is not None:
+        # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
+        if (held := step.held(context, key)) is not None and (text := held.obstacle(NoneType)):
+            raise refused_late(held, text)
+        step.require_storable(context, output.output_name, key, has_value=False)
+    kept.hand_over()
+    return kept
+
+
+def _is_unbound(version: NewVersion) -> bool:
+    return version.measured is None or version.measured.bound_by == "nothing"
+
+
+def _told(
+    step: GovernedStep, context: dg.OutputContext, versions: Sequence[NewVersion]
 ) -> dict[str, dict[str, Any]]:
-    """Record each partition. Returns what its materialization says."""
-    key = context.asset_key
-    contents = {Slot(tuple(key.path), partition): content for partition, content in found.items()}
-    versions = step.record_kept(contents, restricted)
-    say_left_out(context.log, key.to_user_string(), versions[:1])
-    said = {version.slot.partition: written_metadata(step, [version]) for version in versions}
-    for partition, content in found.items():
-        if content.bound_by == "nothing":
-            said[partition][CONTENT] = dg.MetadataValue.text(NOT_BOUND)
-    return said
-
-
-def _content(
-    manager: Any, context: dg.OutputContext, value: object, held: Held, given: Given | None
-) -> Measured:
-    """The content of one partition: as its IO manager keeps it, or else in its declared place.
-
-    Raises:
-        UnwritableError: one of the two has more than the permit allows.
-    """
-    place, partition = held.place, held.permitted.partition
-    if given is None and (place is None or not held.permitted.columns):
-        return declared_content(place, partition)[0] if place is not None else UNBOUND
-    if place is not None and (given is None or held.must_see):
-        from comity.steps.project_stores.stored_table import placed_content, require_placed
-
-        if given is None:
-            return placed_content(place, held, Given(), must_see=held.must_see)
-        require_placed(held, given, must_see=held.needs_place(type(value)))
-    found = stored_content(manager, context, value, held, given or Given())
-    if found is UNBOUND:
-        raise UnhashableError(
-            f"{with_article(type(value).__name__)} only leads to its data, or has no lasting form"
-        )
-    return found
-
-
-def _may_add(manager: object, held: Held, given: Given | None, value: object) -> bool:
-    """Whether a table may have rows of earlier runs, if no numbers of rows can be compared."""
-    if given is None or (held.place is not None and not given.is_counted):
-        # Nobody knows whether a function that writes by itself replaces its table.
-        return True
-    has_rows = given.names is not None or isinstance(value, list | dict)
-    return has_rows and not replaces_whole(manager)
+    """Log what was left out of recorded versions. Returns the metadata of each partition's materialization."""
+    say_left_out(context.log, context.asset_key.to_user_string(), versions[:1])
+    return {
+        version.slot.partition: written_metadata(step, [version])
+        | (_NOT_BOUND if _is_unbound(version) else {})
+        for version in versions
+    }
 
 
 def _require_placed_beside(held: Held, value: object) -> None:
@@ -418,21 +376,3 @@ def _judged(
     if step is None or not step.has_permit:
         return None, None
     return step, dict(step.outputs_of(context)).get(output.output_name)
-
-
-def _tried(
-    log: dg.DagsterLogManager, name: str, content: Callable[[str], Measured], partition: str
-) -> Measured:
-    """The content of a partition; `UNBOUND` if it cannot be found or hashed, which the run's log says."""
-    try:
-        return content(partition)
-    except UnwritableError:
-        raise
-    except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-        why = (
-            exc
-            if isinstance(exc, UnhashableError)
-            else f"it cannot be read back: {type(exc).__name__}: {exc}"
-        )
-        log.warning("Comity: %s was stored, and its record has no content hash: %s", name, why)
-        return UNBOUND

@@ -8,7 +8,7 @@ it. It parses exactly the content that was hashed.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
@@ -45,6 +45,7 @@ from comity.protocol.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
 from comity.steps.course.reading import KeyOf, opened, verified
+from comity.steps.course.staged_output import StagedOutput
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
@@ -194,6 +195,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             return all(self.are_tables(each, ()) for each in several.values())
         return len(partitions) > 1 or gives_table(value) or isinstance(value, self._written_kind)
 
+    def described(self, value: object) -> object:
+        """The tables of a returned value, also those that the function has written itself."""
+        return self._store().described(value)
+
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
         """The IO manager that keeps other values than tables (see `BindsContent`)."""
         manager: dg.IOManager = PickledValues(instance).manager
@@ -264,11 +269,14 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 self._store().write_ungoverned(tables)
                 pickled.forget(context)
                 return
-            written = judged.write(
+            output = StagedOutput(
+                judged,
                 self._store(),
                 tables,
                 lambda slot: declared_of(context.step_context, context.asset_key, slot.partition),
             )
+            with closing(output):
+                written = output.write()
             pickled.forget(context)
         except UnwritableError as exc:
             answer = judged.answer if judged is not None else None

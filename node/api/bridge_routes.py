@@ -14,6 +14,7 @@ from comity.node.api.coalitions_out import remembered_partner_assets
 from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.period_ends import end_periods_within
+from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
@@ -35,10 +36,12 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
+from comity.node.facts.compared_columns import compared_columns
 from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
+from comity.node.intents.runs.observing import note_contact_columns
 from comity.node.intents.work import (
     actuations,
     copies,
@@ -65,6 +68,8 @@ routes = routes_for("bridge")
 async def submit(at: At, form: StepForm) -> Response:
     """Submit a step's intent, or find it again."""
     await at.admit(form)
+    if form.follows:
+        await at.admit(id_in_form(form.follows, "follows"))
 
     def is_observed() -> bool:
         follow_audit_mode(at.core)
@@ -89,7 +94,7 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
         log.warning("observation_failed", step=form.step, detail=str(exc))
-    return StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+    return StepAnswer(intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True)
 
 
 @routes.get("/steps/{intent}", answer_named("StepAnswer"))
@@ -101,6 +106,21 @@ async def step(
     return json_answer(
         await api_steps.wait(at.service, id_of(intent), min(wait_s, at.surroundings.config.wait_max_s))
     )
+
+
+@routes.get("/steps/{intent}/columns", answer_named("ComparedColumns"))
+async def columns(at: At, intent: RecordId) -> Response:
+    """The classed columns of a permitted step's inputs."""
+    await at.admit(id_of(intent))
+    return await at.answer(compared_columns, at.core, id_of(intent))
+
+
+@routes.post("/contact-columns", answer_named("ContactColumns"))
+async def contact_columns(at: At, form: ContactColumns) -> Response:
+    """Name the columns of an output in audit mode whose values look personal."""
+    # The same bounds hold as for any other word about an output.
+    await at.admit(RefusalForm("", "", [form.asset], ""))
+    return await at.answer(note_contact_columns, at.core, form)
 
 
 @routes.post("/reads", answer_named("ReadAnswer"))

@@ -58,6 +58,7 @@ _TYPES: Final = tuple(
         "agent_forms",
         "audit_forms",
         "value_forms",
+        "column_forms",
         "evidence_forms",
         "subject_forms",
         "code_forms",

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.node.client.column_forms import ColumnCopy
 from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
@@ -232,6 +233,10 @@ class StepForm:
     """Whether the step makes all outputs or none. If something is missing for one output, the others wait with it."""
     sources: SourcesForm | None = None
     """The code of the outputs. Without it, no review counts for them."""
+    follows: str = ""
+    """The intent under which the step has worked and found `column_copies`. The new intent names the same inputs."""
+    column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    """The columns of outputs in which the step has seen values of classed input columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +261,8 @@ class PermittedOutput:
     """The classed columns of the inputs and of the policy that `columns` lacks, with a class. A name may be empty."""
     unbound: bool = field(default=False, compare=False)
     """Whether the policy's entry of the asset has `unbound = true`, so that a large table may go without a digest."""
+    copied: list[str] = field(default_factory=list[str], compare=False)
+    """The columns of inputs that the output has under another name."""
 
     def allowed(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
@@ -341,6 +348,8 @@ class StepAnswer:
     """The whole ids of the inputs of a permitted step that are known to be sealed."""
     salted: list[str] = field(default_factory=list[str])
     """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
+    in_audit_mode: bool = False
+    """Whether the step is `ungoverned` because of audit mode."""
 
     @property
     def waits_for(self) -> list[TermForm]:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from comity.node.client.coalition_choice import COALITION
+from comity.node.client.column_forms import ComparedColumns, ContactColumns
 from comity.node.client.connections import (
     AT_A_WORKER,
     NODE_VARIABLE,
@@ -258,6 +259,14 @@ class NodeClient:
         """The state of an intent. This waits up to `wait_s` seconds until the step can go on or has ended."""
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepAnswer, wait_s=wait_s)
+
+    def compared_columns(self, intent: str) -> ComparedColumns:
+        """The classed columns of a permitted step's inputs."""
+        return self._get(f"/v1/steps/{_quoted(intent)}/columns", ComparedColumns)
+
+    def contact_columns(self, form: ContactColumns) -> ContactColumns:
+        """Name the columns of an output in audit mode whose values look personal."""
+        return self._post("/v1/contact-columns", form, ContactColumns)
 
     def read(self, form: ReadForm) -> ReadAnswer:
         """Have the node verify an input's bytes before you deserialise them."""

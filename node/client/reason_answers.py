@@ -81,6 +81,19 @@ class ColumnOrigin(TypedDict):
     """The column of that asset; empty if this node cannot trace it."""
 
 
+class CopiedColumn(TypedDict):
+    """A column of an output that has values of an input's column."""
+
+    asset: str
+    """The whole id of the output."""
+    column: str
+    """The column of the output."""
+    source: str
+    """The column of the input."""
+    message: str
+    """One sentence for people."""
+
+
 class ReasonIntent(TypedDict):
     """An intent, with the decision and the work that followed."""
 
@@ -92,6 +105,8 @@ class ReasonIntent(TypedDict):
     """If a column of an asset without declared columns was named: the classes for which the permit withholds it."""
     column_classes: list[ColumnOrigin]
     """If a column was named: its classes under the permit."""
+    column_copies: list[CopiedColumn]
+    """The columns in which the step has seen values of classed input columns."""
     rule_obligations: list[Term]
     """The obligations of the rules that the votes of the permit name, as these rules write them."""
     written: list[WrittenVersion]

@@ -559,7 +559,9 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
         if not name.startswith(WILDCARD) and key_in_policy(column.name) in keys_of(column_spelled(name)):
             said = f"{name!r:.80} is still {column.column_class}, because it matches {column.name!r}: write that here"
             raise document.error((*own, PLAIN), said)
-    return tuple(found)
+    # No step takes a column with such a name for a copy.
+    exempt = (ColumnClass(column_spelled(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
+    return (*found, *dict.fromkeys(exempt))
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:

@@ -41,14 +41,21 @@ def names_classed(rules: Iterable[AssetRule]) -> dict[bytes, str]:
     }
 
 
-def unclassed_columns(classed: Mapping[bytes, str], asset: str, columns: Sequence[str]) -> Iterator[LeftOpen]:
-    """Name those of some unclassed columns that look personal, or whose name another entry classes."""
+def unclassed_columns(
+    classed: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
+) -> Iterator[LeftOpen]:
+    """Name those of some unclassed columns that look personal, or whose name another entry classes.
+
+    Args:
+        contacts: further unclassed columns, each with the kind of values that a step has seen in it.
+    """
     looks = personal_columns(asset, columns)
     reasons = {
         name: classed.get(_key(name)) or f"looks like {looks[name]}"
         for name in columns
         if _key(name) in classed or name in looks
     }
+    reasons |= {name: f"its values look like {kind}" for name, kind in contacts.items()}
     if reasons:
         said = first_of([f"{name} ({why})" for name, why in reasons.items()])
         yield {"asset": asset, "columns": list(reasons), "message": f"no class reaches {said}"}
@@ -118,4 +125,4 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
             unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
             yield {"asset": asset, "columns": [], "message": unread}
         names = [name for name in table.columns if name not in said.classes and not _has(name, keys)]
-        yield from unclassed_columns(elsewhere, asset, names)
+        yield from unclassed_columns(elsewhere, asset, names, {})

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.node.client.column_forms import ColumnCopy
 from comity.node.client.forms import WayTried
 from comity.protocol.contradictions import Slot
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -30,6 +31,8 @@ class IntentState:
         declined: the reasons of members that did not vote on the last ask. Saved when the intent is finished.
         together_with: if several coalitions decide on the step, the ids of all of its intents, in hex.
         crossed: the versions behind each origin that the intent names, by the origin in hex.
+        column_copies: the copies of columns that the step had found when it asked.
+        later_copies: the copies that it has named in its next intent.
     """
 
     ticket: bytes = b""
@@ -38,6 +41,8 @@ class IntentState:
     declined: dict[str, str] = field(default_factory=dict[str, str])
     together_with: list[str] = field(default_factory=list[str])
     crossed: dict[str, list[Slot]] = field(default_factory=dict[str, list[Slot]])
+    column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
 
     def encoded(self) -> bytes:
         """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""

@@ -211,6 +211,7 @@ def claimed_outputs(
         keys = b"".join(sorted(permitted.keys_withheld()))
         obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
+        copied = [column_as_written(name) for note in group.column_notes for name in note.copy_of]
         bundles = governance.bundles if governance is not None else ()
         said = {rule.reads_unbound() for each in bundles if (rule := each.rule_for(group.asset)) is not None}
         outputs.extend(
@@ -223,6 +224,7 @@ def claimed_outputs(
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
                 classed=classed,
+                copied=copied,
                 unbound=True in said and False not in said,
             )
             for index in sorted(indices_of(claim.extent.items))

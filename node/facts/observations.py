@@ -39,6 +39,7 @@ class Seen(msgspec.Struct, frozen=True):
         policy: the policy by which it was judged, as `policy_in_force` names it.
         own_store: whether a store of the project keeps the asset. A table there keeps its columns.
         unclassed: the declared columns that no policy lists, and that no class has reached.
+        contacts: the columns whose values look personal, each with the kind of its values.
     """
 
     outcome: str
@@ -57,6 +58,7 @@ class Seen(msgspec.Struct, frozen=True):
     policy: str = ""
     own_store: bool = False
     unclassed: list[str] = []
+    contacts: dict[str, str] = {}
 
     @property
     def reason(self) -> str:

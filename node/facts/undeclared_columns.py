@@ -163,16 +163,25 @@ def _classed(
 
 def _of_version(core: Core, made: VerifiedRecord[Actuation], names: set[str]) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
-    governance, state = core.holdings.governance(), made.header.governance
-    if governance is None or state is None:
-        return {}
     names.update(made.body.content.columns)
-    asked, permit = core.holdings.get(made.body.intent, Intent), core.holdings.get(made.body.permit, Permit)
+    for asked in core.holdings.get_all([made.body.intent], Intent):
+        for group in (group for group in asked.body.classes if group.asset == made.body.asset):
+            names.update(group.columns, (note.name for note in group.column_notes))
+    return _by_key(classes_of_version(core, made))
+
+
+def classes_of_version(core: Core, version: VerifiedRecord[Actuation]) -> Classed:
+    """The classes that follow from the columns of a version, under today's policies."""
+    governance, state = core.holdings.governance(), version.header.governance
+    if governance is None or state is None:
+        return defaultdict(set)
+    asked, permit = (
+        core.holdings.get(version.body.intent, Intent),
+        core.holdings.get(version.body.permit, Permit),
+    )
     if asked is None or permit is None:
-        return _by_key(unpacked(governance, state.column_classes))
-    for group in (each for each in asked.body.classes if each.asset == made.body.asset):
-        names.update(group.columns, (note.name for note in group.column_notes))
-    return _by_key(inherited(governance, [Input(made, state)], {asked.id: asked, permit.id: permit}))
+        return unpacked(governance, state.column_classes)
+    return inherited(governance, [Input(version, state)], {asked.id: asked, permit.id: permit})
 
 
 def _by_key(classed: Classed) -> dict[bytes, str]:

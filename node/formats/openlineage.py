@@ -15,6 +15,7 @@ from typing import Final
 
 from comity import __version__
 from comity.attestation.judgement.claims import PermittedItem, permitted_items
+from comity.node.client.column_forms import SUPERSEDED
 from comity.node.client.forms import DatasetForm
 from comity.node.core.intent_state import decode_state
 from comity.node.formats.facts import URN, Json, Records, governance, told
@@ -97,7 +98,11 @@ class RunEvents:
         if permit not in self._results:
             self._results[permit] = set(self._made_under(permit))
         for partition, run in self._runs(start).items():
-            if (start, partition) not in self._results[permit]:
+            if (start, partition) in self._results[permit]:
+                continue
+            if SUPERSEDED in codes:
+                yield self._event("ABORT", at, run)
+            else:
                 yield self._event("FAIL", at, run, error=", ".join(codes) or "the step failed")
 
     def _made_under(self, permit: bytes) -> Iterator[tuple[bytes, str]]:

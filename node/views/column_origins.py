@@ -9,14 +9,17 @@ from typing import TYPE_CHECKING, Final
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes, read_version
 from comity.attestation.judgement.following import Label, labels_of, listing
+from comity.node.client.column_forms import ColumnCopy
 from comity.node.core.core import Core
+from comity.node.core.crossed import state_of
 from comity.protocol.column_classes import PLAIN, column_key, stems
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
 from comity.protocol.spelling import column_as_written
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.reason_answers import ColumnOrigin
+    from comity.node.client.reason_answers import ColumnOrigin, CopiedColumn
 
 VERSIONS_MAX: Final = 200
 """The number of upstream versions among which the first column with a class is looked for."""
@@ -38,6 +41,20 @@ def column_origins(
     return [
         {"data_class": name, "asset": asset, "column": column_as_written(first.get((name, asset), ""))}
         for name, asset in sorted(labels)
+    ]
+
+
+def column_copies(core: Core, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
+    """The copies that a step has found. Only its own node knows the sources that lie in another coalition."""
+    copies = state_of(core, intent.id).column_copies or [
+        ColumnCopy(group.asset, column_as_written(note.name), column_as_written(source), [])
+        for group in intent.body.classes
+        for note in group.column_notes
+        for source in note.copy_of
+    ]
+    return [
+        {"asset": copy.asset, "column": copy.column, "source": copy.source, "message": copy.in_words()}
+        for copy in copies
     ]
 
 

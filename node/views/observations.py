@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.following import EVERY, given, plain_keys, unpacked
 from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.observed import EVERYTHING
 from comity.node.client.problems import Refused
@@ -29,10 +31,11 @@ from comity.node.messages.escaping import word
 from comity.node.messages.remedies import completed
 from comity.node.messages.sentences import with_columns
 from comity.node.store.rows import Observation
+from comity.protocol.column_classes import keys_of
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.spelling import column_spelled, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import (
@@ -97,7 +100,23 @@ def _left_open(core: Core, assets: Iterable[str], newest: Newest) -> Iterator[Le
         state = None if governance.governs(asset) else state_foreseen(core, asset)
         if state is not None and state.column_classes:
             yield classes_end(asset, state.column_classes[0].origin or "its inputs")
-        yield from unclassed_columns(classed, asset, seen.unclassed)
+        contacts = _contacts_without_class(core, governance, asset, seen)
+        yield from unclassed_columns(classed, asset, seen.unclassed, contacts)
+
+
+def _contacts_without_class(core: Core, governance: Governance, asset: str, seen: Seen) -> dict[str, str]:
+    """The columns whose values look personal, and that neither have a class nor are called plain."""
+    if not seen.contacts:
+        return {}
+    decided = plain_keys(governance, asset, ("", asset)).union(*given(governance, asset).values())
+    # The state of an output lacks the declared columns that would be dropped. Those of its inputs have their names.
+    for state in filter(None, (state_foreseen(core, name) for name in (asset, *seen.inputs))):
+        decided.update(*unpacked(governance, state.column_classes).values())
+    return {
+        name: kind
+        for name, kind in seen.contacts.items()
+        if decided.isdisjoint({EVERY, *keys_of(column_spelled(name))})
+    }
 
 
 Newest: TypeAlias = Mapping[str, list[Seen]]

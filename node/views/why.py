@@ -48,7 +48,7 @@ from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
 from comity.node.views import node_state as views
-from comity.node.views.column_origins import column_origins
+from comity.node.views.column_origins import column_copies, column_origins
 from comity.node.views.lineage import vouched_under
 from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
@@ -549,6 +549,7 @@ def _told(
         "written": _written(core, subject, record.body, permit) if permit else [],
         "classes_withheld": _classes_withheld(subject, record.body, permit.body) if permit else [],
         "column_classes": _column_classes(core, subject, record.body, permit.body) if permit else [],
+        "column_copies": column_copies(core, record),
         "rule_obligations": _rule_obligations(core, permit.body) if permit else [],
         "code_before": code_before,
         "codes": codes,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
@@ -23,6 +24,7 @@ from comity.steps.agent_queries.extract_values import Result, Served, served, st
 from comity.steps.agent_queries.sources import Source, Wanted
 from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
+from comity.steps.course.staged_output import StagedOutput
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.permits.names import any_case, as_permitted, named
 from comity.steps.permits.restriction import restricted
@@ -211,7 +213,6 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
     # The extract has the data already, so this step needs no key of an input.
     course, store = Course(client, permit.form, replace(permit.answer, sealed_inputs=[])), Files(results)
     slot = Slot(tuple(assets_as_written(output.asset).split("/")[1:]))
-    course.settle(store, [slot])
     course.sealable.add(output.asset)
     course.start([output], has_read=True)
     return Making(course, store, slot, result)
@@ -229,12 +230,13 @@ def keep(making: Making, result: Path) -> Done:
     permitted = course.begun(course.permitted(slot.name, slot.partition)).permitted
     to_apply, keys, is_listed = making.result.held(str(result), permitted)
     table = result_in(ParquetTable(getattr(file, "opened", None) or file.data))
-    version = course.prepare(store, slot, table, to_apply=to_apply, kind=PANDAS)
-    version.output = replace(version.output, keys=keys)
-    with course.releasing(store, [version]):
-        course.stage(store, [version])
-        course.read_back(store, [version])
-        course.commit(store, [version])
+    with closing(StagedOutput(course, store, {slot: table})) as output:
+        output.to_apply, output.kind = to_apply, PANDAS
+        output.hand_over()
+        (version,) = output.versions
+        version.output = replace(version.output, keys=keys)
+        output.check()
+        output.record()
     measured = cast("Measured", version.measured)
     return Done(
         version=version.actuation,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -19,25 +19,27 @@ from comity.node.client import (
     StepForm,
     TermForm,
 )
+from comity.node.client.column_forms import SUPERSEDED, ColumnCopy
 from comity.node.client.forms import FailureForm
 from comity.protocol.sealing import Heading
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
+from comity.steps.course.comparing import Comparison, require_apart
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.course.reading import opened, verified
+from comity.steps.course.second_intent import asked_again, second_form
 from comity.steps.course.starts import BegunOutput, begin_work, renewed
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
-from comity.steps.storage.declared_columns import NOTHING, Declared
-from comity.steps.storage.input_asset import InputAsset, finish_recorded
-from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, portions, words_of
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, words_of
 from comity.steps.storage.store import Store
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
+from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
@@ -72,6 +74,11 @@ class Course:
     """The outputs, by their whole ids, that go into a store which can seal them."""
     wait_max_s: float = 0.0
     """How long the step waits for the writer of a sealed input."""
+    compared_ahead: set[str] = field(default_factory=set[str])
+    """The outputs that the step has given to `compare` before it hands them over."""
+    done: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The outputs that are recorded, by whole id and partition."""
+    _comparison: Comparison | None = field(default=None, repr=False)
     _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
     _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
@@ -300,7 +307,65 @@ class Course:
         if self.code is not None:
             require_unchanged(self._held_code(self.code), self._loaded)
 
-    # New versions in a store that stages them
+    # Copies of classed columns
+
+    def comparison(self) -> Comparison:
+        if self._comparison is None:
+            are_recorded = all(map(self.verifies, {entry.asset for entry in self.form.inputs}))
+            self._comparison = Comparison(self.client, self.answer, are_inputs_recorded=are_recorded)
+        return self._comparison
+
+    def note_loaded(self, asset: str, value: object, part: object = None) -> None:
+        """Remember the classed values of an input, before the step's code gets it. An equal `part` is noted once."""
+        if self.has_permit:
+            self.comparison().note(asset, value, part)
+
+    def compare(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
+        """Look for classed values of the inputs in an output. Copies get a new decision, which replaces `answer`.
+
+        Returns:
+            The value, or an equal one if it can be read only once.
+
+        Raises:
+            StepError: the step may not go on with these copies.
+            UnwritableError: the output cannot be read, or has some values that may not be stored.
+        """
+        comparison = self._comparison
+        if comparison is None or not comparison.has_classes:
+            return value
+        forms = (form for form in self.form.outputs if asset_spelled(form.asset) == asset_spelled(asset))
+        form = next((form for form in forms if self.listed(asset, form.partition)), None)
+        if form is None or not comparison.compares((output := self.permitted(asset, form.partition)).asset):
+            return value
+        from comity.steps.tables.column_values import read_twice
+
+        table, value = read_twice(value)
+        if copies := comparison.new_copies(output, form, describe(table)):
+            self._decide_again([*comparison.copies, *copies])
+            comparison.refresh(self.answer)
+        require_apart(self.permitted(asset, form.partition), comparison.copies)
+        return value
+
+    def _decide_again(self, copies: list[ColumnCopy]) -> None:
+        """Begin the outputs that have no record yet again, under a second intent."""
+        left = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
+        form = second_form(self.form, self.answer, left, self.done, copies)
+        self.say_failed([SUPERSEDED])
+        answer = asked_again(self.client, form, self.answer, left, self.wait_max_s)
+        answer, begun = begin_work(
+            self.client,
+            form,
+            answer,
+            answer.outputs,
+            reads=True,
+            copied_from=self.copied_from,
+            sealing=(self.sealable, self.keyring),
+        )
+        others = (output for output in self.answer.outputs if (output.asset, output.partition) not in left)
+        self.answer = replace(answer, outputs=[*others, *answer.outputs])
+        self._begun |= begun
+
+    # New versions
 
     def require_place(self, store: Store, slots: Sequence[Slot]) -> None:
         """Check before the work that permitted outputs could be written to a store.
@@ -314,158 +379,19 @@ class Course:
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
 
-    def write(
-        self, store: Store, tables: Mapping[Slot, object], declared: Callable[[Slot], Declared]
-    ) -> list[NewVersion]:
-        """Restrict, stage, verify, record and promote the partitions of one asset, some at a time.
-
-        Raises:
-            UnwritableError: a table cannot be brought within its permit.
-            StepError: the permit does not allow a version, or the node gives no answer.
-            FileError: the disk refuses.
-        """
-        from comity.steps.tables.data_frames import is_lazy
-
-        self.settle(store, list(tables))
-        prepared = (self.prepare(store, slot, table, declared(slot)) for slot, table in tables.items())
-        # Tables that are not lazy were all computed before the first one is written.
-        has_lazy = any(map(is_lazy, tables.values()))
-        written: list[NewVersion] = []
-        for some in portions(prepared, lambda version: version.prepared):
-            with self.releasing(store, some):
-                self.stage(store, some)
-                self.read_back(store, some, worked=has_lazy or not written)
-                self.commit(store, some)
-            written += some
-        return written
-
-    def settle(self, store: Store, slots: Sequence[Slot]) -> None:
-        """Put versions in place that an earlier writer has had recorded. Call it before new versions are staged."""
-        folder = kept_in(self.answer)
-        for slot in store.storage(folder).unsettled(slots):
-            asset = store.own(asset_spelled(slot.name), slot.path)
-            try:
-                own = asset if folder == IN_PLACE else asset.apart(folder)
-                finish_recorded(self.client, own, slot.partition, self.answer.apart)
-            except NodeError as exc:
-                what = f"the earlier staged data of {slot.words()} cannot be verified"
-                raise unanswered(WriteRefused, what, exc, self.answer) from exc
-
-    def prepare(
-        self,
-        store: Store,
-        slot: Slot,
-        table: object,
-        declared: Declared = NOTHING,
-        *,
-        to_apply: PermittedOutput | None = None,
-        kind: str = "",
-        must_fit: bool = False,
-    ) -> NewVersion:
-        """The permitted part of a table, in the form that a store keeps. Nothing is written.
-
-        Args:
-            table: a table of any kind, or the store's description of one that the work has written itself.
-            to_apply: the part of the permit that is still to be applied, if the table has met the rest.
-            kind: the kind of table that readers get if they ask for none; by default the table's own.
-            must_fit: whether a written table is checked whole, also if only a sample of it is kept.
-
-        Raises:
-            StepRefused: the work on this slot has not begun.
-            UnwritableError: the table cannot be brought within its permit.
-            FileError: the written table cannot be read.
-        """
-        output = self.begun(self.permitted(slot.name, slot.partition))
-        permitted, storage = to_apply or output.permitted, store.storage(kept_in(self.answer))
-        is_written, is_sample = store.is_written(table), self.answer.way == "sampled"
-        if is_written and (must_fit or not is_sample):
-            prepared = storage.adopt(table, permitted)
-            if not is_sample or prepared.beyond is not None:
-                return NewVersion(slot, output, prepared, prepared.restricted, declared)
-        from comity.steps.permits.restriction import restricted
-        from comity.steps.tables.columns import with_empty_texts
-        from comity.steps.tables.data_frames import PANDAS, kind_of, marked
-
-        kind, is_frame = kind or kind_of(table), kind_of(table) == PANDAS and not is_written
-        if is_sample:
-            table = sample_of(store.table_written(table) if is_written else table)
-        kept = restricted(table, permitted)
-        is_empty = is_frame and getattr(kept.table, "num_rows", None) == 0
-        prepared = storage.prepare(
-            marked(with_empty_texts(kept.table, declared.types) if is_empty else kept.table, kind)
-        )
-        return NewVersion(slot, output, prepared, kept, declared)
-
-    @contextlib.contextmanager
-    def releasing(self, store: Store, new: Iterable[NewVersion]) -> Generator[None]:
-        """Release the locks and the memory of staged versions when the context ends."""
-        try:
-            yield
-        finally:
-            versions.release(store.storage(kept_in(self.answer)), new)
-
-    def stage(self, store: Store, new: Sequence[NewVersion]) -> None:
-        """Write prepared versions where no reader looks. Raises: FileError: the disk refuses."""
-        versions.stage(store.storage(kept_in(self.answer)), new)
-
-    def discard(self, store: Store, version: NewVersion) -> None:
-        """Delete a staged version of which the node was not told."""
-        if version.staged is not None and version.became == "not_made":
-            store.storage(kept_in(self.answer)).discard(version.staged)
-            version.staged = None
-
-    def read_back(self, store: Store, new: Sequence[NewVersion], *, worked: bool = True) -> None:
-        """Read staged versions back, and note the problem of each one that must not be promoted.
-
-        Args:
-            worked: whether code of the step may have run since it was last measured.
-
-        Raises:
-            FileError: the disk refuses.
-        """
-        versions.read_back(store.storage(kept_in(self.answer)), new)
-        try:
-            for version in new:
-                self.require_promotable(version.slot)
-            if worked:
-                self.require_same_code()
-        except UnwritableError as exc:
-            for version in new:
-                version.problem = version.problem or exc
-
-    def commit(self, store: Store, new: Sequence[NewVersion]) -> None:
-        """Have the node record verified versions of one asset, promote them, and give partners their copies.
-
-        Raises:
-            StepError: a version has a problem, or the node does not record it.
-            FileError: the disk refuses.
-        """
-        folder = kept_in(self.answer)
-
-        def promoted(version: NewVersion) -> None:
-            self.recorded(version)
-            member = version.permitted.asset.partition("/")[0]
-            copies = store.copies(member, version.slot) if folder == IN_PLACE else None
-            if copies is not None:
-                from comity.protocol.sidecar import with_salt
-
-                is_whole = version.prepared.parts is None and not version.output.sealed
-                data = version.prepared.data if is_whole else None
-                sidecar = with_salt(version.sidecar, version.prepared.salt_beside)
-                version.copied = copies.make(self.client, version.actuation, data, sidecar)
-
-        versions.commit(store.storage(folder), new, self._worked_ms(), promoted)
-
-    # New versions that are in their place already
-
     def record_kept(
         self, contents: Mapping[Slot, Measured], restricted: Restricted | None = None
     ) -> list[NewVersion]:
-        """Have the node record the partitions of one asset that a store of the caller holds.
+        """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
+        new = [
+            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
+            for slot, content in contents.items()
+        ]
+        self.record_in_place(new, restricted)
+        return new
 
-        Args:
-            contents: what the store holds. The caller has checked it against the permit.
-            restricted: what Comity took out before it was stored.
+    def record_in_place(self, new: Sequence[NewVersion], restricted: Restricted | None) -> None:
+        """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
 
         Raises:
             StepError: a version is not recorded. Those before it may be.
@@ -474,14 +400,10 @@ class Course:
             cause = TermForm("context_drifted", message=f"{changed} was changed during the work")
             text = f"the result of step {self.name} was stored and is not recorded: {cause.message}. Run it again"
             raise WriteRefused(text, [cause], self.answer)
-        new = [
-            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
-            for slot, content in contents.items()
-        ]
         # The rows that were left out count once, and not for each partition.
         new[0].restricted = restricted
         try:
-            versions.record_kept(new, self._worked_ms())
+            versions.record_kept(new, self.worked_ms())
         except NodeError as exc:
             name = new[0].slot.name
             what = f"{name} was stored and is not recorded, so no governed step accepts it until it is written again"
@@ -489,7 +411,6 @@ class Course:
         for version in new:
             version.restricted = restricted
             self.recorded(version)
-        return new
 
     # For an orchestrator that has checks of its own
 
@@ -498,6 +419,7 @@ class Course:
 
     def recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
+        self.done.add((version.permitted.asset, version.slot.partition))
 
     # A failure
 
@@ -536,5 +458,5 @@ class Course:
         for sentence in say_refused(PatientClient(self.client, 0.0), form) if reads else ():
             error.add_note(f"Comity: the input {sentence}")
 
-    def _worked_ms(self) -> int:
+    def worked_ms(self) -> int:
         return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0

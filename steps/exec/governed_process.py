@@ -35,8 +35,10 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided, say_refused
+from comity.steps.course.comparing import advise
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepDeferred, StepError
+from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.command import run_command
@@ -53,8 +55,9 @@ from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
 from comity.steps.storage.files.named_file import NamedFile, require_whole
 from comity.steps.storage.files.storage import FormattedFile
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot
+from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot, WrittenFile
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
@@ -195,6 +198,7 @@ class _Process:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
+            report.intent, report.needs = exc.intent or report.intent, exc.needs
         return report
 
     def _tell_node(self, form: StepForm, words: str, codes: list[str]) -> None:
@@ -206,7 +210,7 @@ class _Process:
         """Run the command, and settle its outputs.
 
         Raises:
-            StepError, UnwritableError: the command is not started.
+            StepError, UnwritableError: the command is not started, or a copy of a column stops all outputs.
         """
         plan, permitted = self.plan, self._all_permitted(course)
         course.sealable.update(each.asset for each in permitted.values())
@@ -233,11 +237,19 @@ class _Process:
             if report.status != 0:
                 course.say_failed()
                 return
-            for name, place in places.items():
-                planned, made = plan.outputs[name], report.outputs[name]
-                output = _Output(name, planned, plan.store(planned), place, ended.left)
+            outputs = [
+                _Output(name, plan.outputs[name], plan.store(plan.outputs[name]), place, ended.left)
+                for name, place in places.items()
+            ]
+            # A copy of a column needs its decision before anything is stored.
+            for output in outputs:
+                output.compare(course)
+            report.outcome, report.causes = course.answer.outcome, list(course.answer.causes)
+            report.intent, report.permit = course.answer.intent, course.answer.permit
+            for output in outputs:
+                made = report.outputs[output.name]
                 try:
-                    if name in permitted:
+                    if output.name in permitted:
                         output.settle(course, made)
                     else:
                         output.put_plain(made)
@@ -337,6 +349,8 @@ class _Process:
             else:
                 raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
             path = laid(folder(file.opened is not None), "inputs", name, store.file, file.plain)
+            if course.has_permit and course.comparison().has_classes:
+                course.note_loaded(planned.asset, _table_in(path), name)
             variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
         return variables
 
@@ -370,6 +384,15 @@ class _Output:
     place: Path
     left: bool
 
+    def compare(self, course: Course) -> None:
+        """Look at the values of a table. Raises as `Course.compare`."""
+        if self.left or self.planned.format == "file":
+            return
+        written = self.planned.written(self.place)
+        if course.answer.in_audit_mode:
+            advise(course.client, self.planned.asset, lambda: self.store.described(written))
+        course.compare(self.planned.asset, written, self.store.described)
+
     def put_plain(self, made: MadeOutput) -> None:
         """Put an output in place that no policy covers. It gets no record.
 
@@ -394,9 +417,11 @@ class _Output:
         if not (self.left or os.path.lexists(self.place)):
             made.causes.append(self._not_written(permitted.asset))
             return
+        output = _WrittenOutput(course, self)
+        course.compared_ahead.add(self.planned.asset)
         try:
-            version = self._prepared(course)
-            course.stage(self.store, [version])
+            self._require_finished()
+            output.hand_over()
         except UnwritableError as exc:
             made.causes.append(exc.cause)
             return
@@ -407,10 +432,11 @@ class _Output:
             with contextlib.suppress(NodeError):
                 course.begun(permitted).discard(nothing, made.causes[0])
             return
+        (version,) = output.versions
         try:
-            with course.releasing(self.store, [version]):
-                course.read_back(self.store, [version])
-                course.commit(self.store, [version])
+            with contextlib.closing(output):
+                output.check()
+                output.record()
         except StepError as exc:
             made.causes += [version.problem.cause] if version.problem and exc.node_error else []
             made.causes += exc.causes[:1]
@@ -419,18 +445,6 @@ class _Output:
             if version.actuation and (kept := version.restricted) is not None:
                 made.columns_withheld, made.rows_withheld = list(kept.columns_withheld), kept.rows_withheld
                 made.changes = _changes_of(kept, permitted, self.planned)
-
-    def _prepared(self, course: Course) -> NewVersion:
-        """The version that the command wrote. Raises: FileError, UnwritableError: as `Course.prepare`."""
-        self._require_finished()
-        slot = Slot(tuple(self.planned.asset.split("/")), self.planned.partition)
-        version = course.prepare(self.store, slot, self.planned.written(self.place), must_fit=True)
-        problem = version.prepared.beyond
-        if problem is not None and self.planned.format == "csv" and "`" in str(problem):
-            where = f"Settings belong below [outputs.{self.name}] in the intent file"
-            cause = replace(problem.cause, message=f"{problem}. {where}")
-            version.prepared = replace(version.prepared, beyond=UnwritableError(cause))
-        return version
 
     def _require_finished(self) -> None:
         """Check that no process of the command can still write.
@@ -451,6 +465,38 @@ class _Output:
             f" {_variable_of(self.name)}, from where it is put in place as {self.store.file}"
         )
         return TermForm("file_missing", {"asset": asset}, message=message)
+
+
+class _WrittenOutput(StagedOutput):
+    """The file that a command has written."""
+
+    must_fit = True
+
+    def __init__(self, course: Course, output: _Output) -> None:
+        planned, self._output = output.planned, output
+        slot = Slot(tuple(planned.asset.split("/")), planned.partition)
+        super().__init__(course, output.store, {slot: planned.written(output.place)})
+
+    def prepare(self, version: NewVersion, table: object) -> NewVersion:
+        problem = super().prepare(version, table).prepared.beyond
+        if problem is not None and self._output.planned.format == "csv" and "`" in str(problem):
+            where = f"Settings belong below [outputs.{self._output.name}] in the intent file"
+            cause = replace(problem.cause, message=f"{problem}. {where}")
+            version.prepared = replace(version.prepared, beyond=UnwritableError(cause))
+        return version
+
+
+def _table_in(path: Path) -> object:
+    """The table in the copy of an input, whatever its name; None if it is neither Parquet nor CSV."""
+    from comity.steps.tables.arrow import written_table
+
+    with path.open("rb") as file:
+        is_parquet = file.read(4) == b"PAR1"
+    table = Files(path.parent, format="parquet" if is_parquet else "csv").described(WrittenFile(path))
+    # A store's own CSV has one reading, even if its names could be taken for values.
+    with contextlib.suppress(UnwritableError):
+        return written_table(path.read_bytes(), "csv") if table is None and not is_parquet else table
+    return None
 
 
 def _changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:

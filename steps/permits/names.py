@@ -91,7 +91,7 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
     """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
 
     If the permit lists no columns, a value could get through under another name. So a replaced column has to be there,
-    and without the copy that a join makes of it: the real value beside a pseudonym would undo it.
+    or a known copy of it, and without the unknown copy that a join makes: a real value beside a pseudonym undoes it.
 
     Raises:
         UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
@@ -106,7 +106,8 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
                     f"the column {name!r} may be a copy of it, as a join makes it, and would keep the real values."
                     " Drop or rename that column, or name it in the rule",
                 )
-        if (is_open or change.code in CONDITIONS) and not named(names, change.column):
+        is_needed = is_open and not named(permitted.copied, change.column)
+        if (is_needed or change.code in CONDITIONS) and not named(names, change.column):
             said = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
             raise unwritable("obligation_column_missing", said, column=change.column)
     return [

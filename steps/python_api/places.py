@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import pickle
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,30 +17,29 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
+from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
 from comity.steps.lakes.writing import LakeOutput
 from comity.steps.node_access.node_place import NodePlace
-from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.restriction import Restricted, restricted
+from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.spark_frames import as_applied
-from comity.steps.project_stores.stored_table import distinct_values, placed_content
+from comity.steps.project_stores.stored_table import placed_content, within_permit
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
 from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
 from comity.steps.python_api.place import Place, require_table
-from comity.steps.python_api.saved_frames import SavedFrame
+from comity.steps.python_api.saved_tables import SavedTable, own_copy
 from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import FileMissingError, Found, Measured, with_older_rows
+from comity.steps.storage.port import FileMissingError, Found, Measured
 from comity.steps.storage.store import Store
-from comity.steps.tables.arrow import Table, arrow_table
-from comity.steps.tables.batches import whole
+from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of
 from comity.steps.tables.formats import FORMATS, is_batch_frame, unwritable
-from comity.steps.tables.subjects import subjects_in
+from comity.steps.tables.seen_tables import seen_in
 
 log = logging.getLogger("comity")
 
@@ -51,7 +50,7 @@ class InStore(Place):
     def __init__(self, asset: Asset, store: Store) -> None:
         super().__init__(asset)
         self._store = store
-        self._version: NewVersion | None = None
+        self._output: StagedOutput | None = None
         self._ungoverned: Any = None
 
     @property
@@ -70,33 +69,35 @@ class InStore(Place):
 
     def write(self, course: Course, table: object) -> None:
         if not course.has_permit:
-            taken = table if self._store.is_written(table) else in_kind(_own_copy(table), kind_of(table))
+            taken = table if self._store.is_written(table) else in_kind(own_copy(table), kind_of(table))
             self._ungoverned = self._store.prepare_ungoverned(taken)
             return
-        slot = self.asset.slot
-        course.settle(self._store, [slot])
-        self._version = course.prepare(self._store, slot, table, Declared(subject=self.asset.subject))
-        course.stage(self._store, [self._version])
+        declared = Declared(subject=self.asset.subject)
+        self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
+        self._output.hand_over()
 
     def verify(self, course: Course) -> NewVersion | None:
-        if self._version is None:
+        del course
+        if self._output is None:
             return None
-        course.read_back(self._store, [self._version])
-        return self._version if self._version.problem is not None else None
+        self._output.check()
+        return next((version for version in self._output.versions if version.problem is not None), None)
 
     def commit(self, course: Course) -> NewVersion | None:
-        if self._version is None:
+        del course
+        if self._output is None:
             with self._store.in_place.together() as storage:
                 storage.put(self.asset.slot, self._ungoverned)
-        else:
-            course.commit(self._store, [self._version])
-        return self._version
+            return None
+        self._output.record()
+        return self._output.versions[0]
 
     def drop(self, course: Course) -> None:
-        version, self._version, self._ungoverned = self._version, None, None
-        if version is not None:
-            with course.releasing(self._store, [version]):
-                course.discard(self._store, version)
+        del course
+        output, self._output, self._ungoverned = self._output, None, None
+        if output is not None:
+            with closing(output):
+                output.discard()
 
 
 class Unstaged(Place):
@@ -104,53 +105,37 @@ class Unstaged(Place):
 
     def __init__(self, asset: Asset) -> None:
         super().__init__(asset)
-        self._kept: Restricted | None = None
-        self._kind = ""
+        self._output: SavedTable | None = None
+        self._table: object = None
 
     @abstractmethod
-    def _content(self) -> tuple[Measured, object]:
-        """The content that the place holds, and the value from which `parsed` makes its table."""
+    def _save(self, given: Given) -> None: ...
 
     @abstractmethod
-    def _save(self, table: object) -> None: ...
-
-    @abstractmethod
-    def _stored(self, course: Course, kept: Restricted) -> Measured:
+    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
-    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
-        del course, loads
-        return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
-
     def write(self, course: Course, table: object) -> None:
-        self._kind = kind_of(table)
-        if not course.has_permit:
-            self._kept = Restricted(_own_copy(table), (), ())
-            return
-        permitted = course.begun(course.permitted(self.name, self.asset.partition)).permitted
-        kept = restricted(table, permitted)
-        self._kept = replace(kept, table=_own_copy(whole(kept.table)))
-        require_within(result_in(self._kept.table), permitted)
-        self._subjects(self._kept.table)
+        if course.has_permit:
+            self._output = SavedTable(course, self.asset, table, self._stored)
+            self._output.hand_over()
+            self._table = self._output.value
+        else:
+            self._table = table if is_batch_frame(table) else in_kind(own_copy(table), kind_of(table))
 
     def commit(self, course: Course) -> NewVersion | None:
-        kept = self._kept
-        if kept is None:
+        del course
+        output = self._output
+        self._save((output and output.given) or Given())
+        if output is None:
             return None
-        self._save(in_kind(kept.table, self._kind))
-        if not course.has_permit:
-            return None
-        content = replace(self._stored(course, kept), subjects=self._subjects(kept.table))
-        (version,) = course.record_kept({self.asset.slot: content}, kept)
-        return version
+        output.check()
+        output.record()
+        return output.versions[0]
 
     def drop(self, course: Course) -> None:
         del course
-        self._kept = None
-
-    def _subjects(self, table: Table) -> Any:
-        column = self.asset.subject
-        return subjects_in(column, table.column_names, lambda _: [table]) if column else None
+        self._output = self._table = None
 
 
 class WithCaller(Unstaged):
@@ -160,25 +145,17 @@ class WithCaller(Unstaged):
         super().__init__(asset)
         self._load = load
         self._lake: LakeOutput | None = None
-        self._frame: SavedFrame | None = None
+        self._begun_under = ""
 
     def table_of(self, value: object) -> object:
         return value if is_batch_frame(value) else super().table_of(value)
 
     def write(self, course: Course, table: object) -> None:
-        if is_batch_frame(table):
-            self._frame = SavedFrame(course, self.asset, table)
-            return
-        if self._lake is not None:
-            self._lake.require_none_flagged(table)
         super().write(course, table)
-
-    def commit(self, course: Course) -> NewVersion | None:
-        return super().commit(course) if self._frame is None else self._frame.commit(self._load)
-
-    def drop(self, course: Course) -> None:
-        super().drop(course)
-        self._frame = None
+        if self._lake is not None and course.answer.intent != self._begun_under:
+            self.begin(course)
+        if self._lake is not None and not is_batch_frame(table):
+            self._lake.require_none_flagged(table)
 
     def frame(self, found: Callable[[], Found[Any]]) -> Any:
         return loaded if is_batch_frame(loaded := found().content) else super().frame(found)
@@ -205,9 +182,7 @@ class WithCaller(Unstaged):
 
     def begin(self, course: Course) -> None:
         self._lake = begun_output(course, self.asset, self._load)
-
-    def _content(self) -> tuple[Measured, object]:
-        return self._content_of(self._load())
+        self._begun_under = course.answer.intent
 
     def _content_of(self, loaded: object) -> tuple[Measured, object]:
         if is_batch_frame(loaded):
@@ -216,20 +191,26 @@ class WithCaller(Unstaged):
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
-    def _save(self, table: object) -> None:
-        if self._lake is not None:
-            table = self._lake.fitted(table, self._kept)
-        if self.asset.save is not None:
-            self.asset.save(table)
+    def _save(self, given: Given) -> None:
+        table, is_frame = self._table, is_batch_frame(self._table)
+        if self._lake is not None and not is_frame:
+            table = self._lake.fitted(table, given.restricted)
+        with spark_frames.without_values() if is_frame and given.restricted else nullcontext():
+            if self.asset.save is not None:
+                self.asset.save(table)
 
-    def _stored(self, course: Course, kept: Restricted) -> Measured:
-        permitted, table = course.permitted(self.name, self.asset.partition), kept.table
-        held = Held(course.answer, permitted, self.asset.columns or (), self._load)
-        distinct = distinct_values(table, permitted)
-        given = Given(
-            kept, table.column_names, table.num_rows, had_data=True, distinct=distinct, is_counted=True
-        )
+    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
         loaded = self._load()
+        if is_batch_frame(self._table):
+            if given.is_counted:
+                spark_frames.release(self._table, loaded)
+            content, seen = (
+                loaded_content(loaded)[0],
+                seen_in(spark_frames.with_all_columns(self._table, self._load)),
+            )
+            if seen is None or content.bound_by == "nothing":
+                raise unwritable("output_not_bound", "`load` returns no table", asset=held.permitted.asset)
+            return as_applied(within_permit(content, seen, held, given))
         if (lake := snapshot(self.asset, loaded)) is not None:
             return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(
                 given, lake
@@ -238,9 +219,9 @@ class WithCaller(Unstaged):
         content = placed_content(lambda *_: loaded, held, given, must_see=held.must_see)
         if content.bound_by == "nothing":
             raise unwritable(
-                "output_not_bound", "what `load` returns has no lasting digest", asset=permitted.asset
+                "output_not_bound", "what `load` returns has no lasting digest", asset=held.permitted.asset
             )
-        return with_older_rows(as_applied(content), kept=content.rows > table.num_rows)
+        return as_applied(content)
 
 
 class WithLocalNode(Unstaged):
@@ -263,12 +244,17 @@ class WithLocalNode(Unstaged):
             raise FileMissingError(f"there is no file of {self.asset.slot.words()} yet, at {self.file}")
         return Measured(found.digest, found.size, PICKLE), found.data
 
-    def _save(self, table: object) -> None:
-        self._folder.write(self.file, pickle.dumps(table))
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del course, loads
+        return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
-    def _stored(self, course: Course, kept: Restricted) -> Measured:
-        del course
-        return replace(self._content()[0], rows=kept.table.num_rows, columns=kept.table.column_names)
+    def _save(self, given: Given) -> None:
+        del given
+        self._folder.write(self.file, pickle.dumps(self._table))
+
+    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
+        del course, held
+        return replace(self._content()[0], rows=given.rows, columns=given.names or ())
 
 
 def places_of(
@@ -330,11 +316,6 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
     )
     place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
     return place
-
-
-def _own_copy(table: object) -> Table:
-    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
-    return copy.deepcopy(arrow_table(table))
 
 
 def _is_name(part: str) -> bool:

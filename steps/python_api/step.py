@@ -18,6 +18,7 @@ from comity.node.client.engine_types import is_in_engine
 from comity.node.client.local_node import OUTSIDE, LocalNode, answers
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
+from comity.steps.course.comparing import advise
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
     ReadRefused,
@@ -246,6 +247,9 @@ class Step:
             )
             self._columns_read.setdefault(asset, set()).update(names)
             table = wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
+            self._course.note_loaded(
+                places[0].name, table, (partition, tuple(() if columns is None else columns))
+            )
             return kept_in_memory(table) if self._course.has_sealed else table
 
     def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
@@ -285,6 +289,12 @@ class Step:
         with _refusing(WriteRefused, f"{asset} is not written", self._course):
             place.drop(self._course)
             place.write(self._course, place.table_of(table))
+        if self._course.answer.in_audit_mode:
+            advise(
+                self._course.client,
+                place.name,
+                lambda: place.store.described(table) if place.store else table,
+            )
         self._written[id(place)] = place
 
     def _named(

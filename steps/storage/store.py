@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.port import Found, Slot, Storage, portions
+from comity.steps.storage.port import FileError, Found, Slot, Storage, portions
 from comity.steps.storage.unpromoted import IN_PLACE
+from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.storage.exchange.partner_copies import PartnerCopies
@@ -96,6 +98,16 @@ class Store(ABC):
 
     def is_written(self, value: object) -> bool:
         return isinstance(value, self.written_kind)
+
+    def described(self, value: object) -> object:
+        """The tables of a result, also those that the work has written itself. Staging reports an unreadable file."""
+        if isinstance(value, Mapping):
+            return {
+                name: self.described(part) for name, part in cast("Mapping[object, object]", value).items()
+            }
+        with contextlib.suppress(UnwritableError, FileError):
+            return self.table_written(value) if self.is_written(value) else value
+        return None
 
     def prepare_ungoverned(self, value: object) -> Any:
         """A whole table in the store's own form. Raises: UnwritableError: the store cannot hold it."""

@@ -112,7 +112,7 @@ def seen_in(value: Any) -> Seen | None:
             return [value.to_table(list(some)) if is_dataset else pa.table(value.select(some).collect())]
         table = whole()
         if isinstance(table, pd.DataFrame):
-            return [pa.table({name: _array(table[name]) for name in some})]
+            return [pa.table({name: array_of(table[name]) for name in some})]
         return [table.select(some)]
 
     def rows() -> int:
@@ -123,7 +123,7 @@ def seen_in(value: Any) -> Seen | None:
     )
 
 
-def _array(column: Any) -> Any:
+def array_of(column: Any) -> Any:
     try:
         return pa.array(column, from_pandas=True)
     except (pa.ArrowException, OverflowError):
@@ -178,5 +178,5 @@ def _parquet_cells(file: AnyPath, names: Sequence[str]) -> Table:
 def _csv_cells(file: AnyPath, names: Sequence[str] | None) -> Table:
     with file.open("rb") as opened:
         frame = pd.read_csv(opened, dtype=str, keep_default_na=False, na_values=[""])
-    table = pa.table({name: _array(frame[name]) for name in frame.columns})
+    table = pa.table({name: array_of(frame[name]) for name in frame.columns})
     return table if names is None else table.select(names)

@@ -209,7 +209,7 @@ FORM_TABLES = """
         column_notes?:ColumnNote[0-10000] crossings?:Crossing[0-1024] source?:digest
     Crossing: origin:digest state:GovernanceState asset?:asset marked?:boolean vouched?:Vouched
     Vouched: coalition:digest state:GovernanceState
-    ColumnNote: name:column classes?:class[0-32] sources?:column[0-10000]
+    ColumnNote: name:column classes?:class[0-32] sources?:column[0-10000] copy_of?:column[0-10000]
     Item: generation:natural partition?:short previous?:digest inputs?:digest[0-10000]
     CodeReference: digest:digest location?:short revision?:short authors?:spiffe[0-16]
         reviewers?:spiffe[0-16]

@@ -639,6 +639,13 @@ def _extracts(telling: _Telling) -> None:
 def _replaced(telling: _Telling) -> None:
     """An obligation for a class of columns."""
     telling.ask(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
+    if telling.edition >= Edition.FIFTH:
+        north, notes = (
+            telling.world[NORTH],
+            (ColumnNote("site", copy_of=("INST",)), ColumnNote("t", copy_of=("time",))),
+        )
+        group = ItemClass(f"{NORTH}/replaced", (Item(1),), ("inst", "site", "t"), column_notes=notes)
+        telling.ask(north.intent(groups=(group,), run="copied"))
 
 
 def _reviews(telling: _Telling) -> None:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from comity.node.client.column_forms import ComparedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
@@ -233,6 +234,8 @@ class FakeNode:
 
     def answer(self, method: str, path: str, body: bytes) -> object:
         path, _, query = path.partition("?")
+        if method == "GET" and path.endswith("/columns"):
+            return ComparedColumns()
         if method == "GET" and path.startswith("/v1/steps/"):
             self.calls.append((f"/v1/steps/:{query}", None))
             return self._decide(self._forms[path.removeprefix("/v1/steps/")])

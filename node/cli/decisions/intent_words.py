@@ -277,6 +277,7 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
         facts = [
             *(f"classed {each}" for each in note["classes"]),
             *(f"made from {named(each)}" for each in note["sources"]),
+            *(f"holds the values of {named(source)}" for source in note.get("copy_of", ())),
         ]
         out.print(f"    column {', '.join([named(note['name']), *facts])}")
     for actuation in group["inputs"]:

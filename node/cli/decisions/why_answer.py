@@ -112,7 +112,7 @@ def _of_asset(verdict: Verdict) -> str:
         said = _because(f"{name} was written{limits}", reasons)
     else:
         said = _because(f"{name} was permitted{limits}, and written", reasons) + f" {_UNSEEN}"
-    return " ".join((said, *verdict.notes))
+    return " ".join((said, *(sentence for _, sentence in verdict.copies), *verdict.notes))
 
 
 def _limits(effects: Iterable[Effect]) -> str:
@@ -179,7 +179,10 @@ def _of_column(verdict: Verdict, column: str) -> str:
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else "neither the definition nor a policy names it"
         said = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
-    return " ".join((said, *["This version was invalidated."] * (verdict.state is State.INVALIDATED)))
+    copies = (sentence for copy, sentence in verdict.copies if copy.casefold() == key)
+    return " ".join(
+        (said, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
+    )
 
 
 def _because(said: str, reasons: Iterable[str]) -> str:

@@ -78,6 +78,7 @@ class Verdict:
         columns: the columns that the record of the write names.
         is_checked: whether the step has written its table by itself, and Comity has only checked it.
         notes: further sentences.
+        copies: the columns that hold values of an input's column, each with the sentence that says so.
     """
 
     asset: str
@@ -93,6 +94,7 @@ class Verdict:
     is_checked: bool = False
     notes: tuple[str, ...] = ()
     generation: int = 0
+    copies: tuple[tuple[str, str], ...] = ()
 
 
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
@@ -113,9 +115,13 @@ def joined(verdicts: Iterable[Verdict]) -> Verdict:
 def verdicts_of(found: Reasons) -> Iterator[Verdict]:
     """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
     newest: dict[tuple[str, str], Verdict] = {}
-    for each in sorted(found["intents"], key=lambda each: _recency(each["intent"])):
+    for each in sorted(found["intents"], key=_recency):
         for asset in dict.fromkeys(row["asset"] for row in each["intent"]["assets"]):
-            newest[asset, each["intent"]["step"]] = _verdict(found, of_asset(each, asset), asset)
+            verdict = _verdict(found, of_asset(each, asset), asset)
+            before = newest.get((asset, verdict.step), verdict)
+            # A second intent also names the outputs that were staged under the first.
+            is_done = (before.state, before.generation) == (State.WRITTEN, verdict.generation)
+            newest[asset, verdict.step] = before if is_done else verdict
     yield from newest.values()
     for step in found["unasked"]:
         reasons = tuple(map(_reason, step["causes"]))
@@ -202,12 +208,13 @@ def intents_meant(found: Reasons) -> list[ReasonIntent]:
     later = [each for each in every if each not in behind and is_later(each["intent"])]
     # A partner's request for an asset that it may not write says nothing about the asset.
     of_writer = [each for each in later if asset.startswith(f"{each['intent']['member']}/")]
-    later = sorted(of_writer or ([] if behind else later), key=lambda each: _recency(each["intent"]))
+    later = sorted(of_writer or ([] if behind else later), key=_recency)
     return [*later[-1:], *{each["intent"]["intent"]: each for each in behind}.values()]
 
 
-def _recency(asked: IntentDetails) -> tuple[int, bool, bool, bool]:
-    return asked["at"], not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
+def _recency(request: ReasonIntent) -> tuple[int, ...]:
+    asked, copies = request["intent"], request.get("column_copies", ())
+    return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
 
 
 def of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
@@ -269,7 +276,9 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
     wanted = (
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
-    verdict = replace(verdict, generation=max(wanted, default=0))
+    copies = (copy for copy in each.get("column_copies", ()) if copy["asset"] == asset)
+    sentences = tuple((copy["column"], f"{copy['message']}.") for copy in copies)
+    verdict = replace(verdict, generation=max(wanted, default=0), copies=sentences)
     if version is None and asked["standing"] in _UNDECIDED:
         causes = [_reason(one) for one in asked["causes"] if one["mode"] != "restrict"]
         reasons = [*(f"it needs {_reason(need)}" for need in asked["needs"]), *causes]
@@ -371,7 +380,8 @@ def _obliging(
 ) -> list[VoteCause]:
     """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
     asking = [one for one in each["rule_obligations"] if one["code"] == obligation["code"]]
-    naming = [one for one in asking if column in columns_of(one["parameters"])]
+    names = {column, *(copy["source"] for copy in each.get("column_copies", ()) if copy["column"] == column)}
+    naming = [one for one in asking if names.intersection(columns_of(one["parameters"]))]
     by_class = [one for one in asking if "class" in one["parameters"]]
     if len(by_class) > 1 and each["column_classes"]:
         classes = {one["data_class"] for one in each["column_classes"]}

@@ -175,9 +175,14 @@ _AS_WANTED: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungovern
 """The results of outputs if nothing is wrong."""
 
 
+def _is_stopped(report: ExecReport) -> bool:
+    """Return whether Comity has not started the command, or a copy of a column has stopped all of its outputs."""
+    return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
+
+
 def _status(report: ExecReport) -> int:
     """Return the exit status for a report."""
-    if report["status"] is None:
+    if _is_stopped(report):
         return DEFERRED if report["outcome"] in ("defer", "held") else NEGATIVE
     if report["status"]:
         return int(report["status"])
@@ -188,8 +193,10 @@ def _status(report: ExecReport) -> int:
 def _say_report(report: ExecReport) -> None:
     """Print the result to the error output, because the standard output belongs to the command."""
     intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
-    if report["status"] is None:
-        if report["outcome"] == "refuse" and report["permit"]:
+    if _is_stopped(report):
+        if report["status"] is not None:
+            tell(f"nothing is committed: {report['outcome']}{intent}")
+        elif report["outcome"] == "refuse" and report["permit"]:
             tell(f"not started: refuse, by this machine{intent}; the members permit it, and that is not used")
         else:
             tell(f"not started: {report['outcome']}{intent}")

@@ -57,6 +57,7 @@ from comity.node.intents.deciding import filing, meet
 from comity.node.intents.deciding.meet import (
     Place,
 )
+from comity.node.intents.deciding.second_intents import continued, note_second
 from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
 from comity.node.intents.drafting.drafts import (
     case_of,
@@ -92,7 +93,10 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     core.require_signing()
     for each in forms:
         _require_member(each)
-    filed = _filed(drafts_of(forms, defaults))
+    parts = drafts_of(forms, defaults)
+    if form.follows:
+        note_second(core, form, parts)
+    filed = _filed(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
     if not any(answers.pursuit_of(*each).is_waiting() for each in filed):
         for each, intent in filed:

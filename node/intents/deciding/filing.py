@@ -92,7 +92,9 @@ def file_step(
         step=form.step,
         dedup=drafted.dedup,
         status="asking",
-        state=IntentState(ticket, list(chosen.tried), form.together, {}, linked, crossed).encoded(),
+        state=IntentState(
+            ticket, list(chosen.tried), form.together, {}, linked, crossed, form.column_copies
+        ).encoded(),
         updated=core.clock.now(),
     )
     # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.

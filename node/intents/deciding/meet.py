@@ -222,6 +222,7 @@ def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
         withheld_keys="" if columns else "".join(sorted(keys)),
         classed=distinct(keys for each in some for keys in each.classed),
         ended={name: given for each in some for name, given in each.ended.items()},
+        copied=[name for output in some for name in output.copied],
         unbound=all(each.unbound for each in some),
     )
 

@@ -25,7 +25,7 @@ from comity.attestation.machines.aftermath import against
 from comity.attestation.machines.vouching import Examiner, stated
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Request
-from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
@@ -35,13 +35,14 @@ from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.sealing import seals
 from comity.node.facts.versions import require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
+from comity.node.intents.drafting.column_notes import copies_counted, with_copied_sources
 from comity.node.intents.drafting.deciders import Division, Version
 from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
 from comity.node.intents.drafting.lists import require_periods_known
 from comity.node.intents.drafting.purposes import common_purpose
 from comity.node.messages.escaping import word
 from comity.node.messages.terms import cause_form
-from comity.protocol.column_classes import column_key
+from comity.protocol.column_classes import column_key, keys_of
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
@@ -117,7 +118,11 @@ class _Border:
                 _require_agreed(core, asset, self._purpose, data)
                 _require_sealed(core, asset, data)
                 made = {_origin(core, each): each for each in data}
-                crossings[asset] = tuple(_crossed(core, *each, output.forms) for each in sorted(made.items()))
+                copies = (copy for copy in copies_counted(core, whole) if copy.asset == asset)
+                notes = with_copied_sources(governance_in(core), output.forms[0].column_notes, copies)
+                crossings[asset] = tuple(
+                    _crossed(core, origin, made[origin], output.forms, notes) for origin in sorted(made)
+                )
                 crossed |= {origin: each.slots for origin, each in made.items()}
                 vouchable.update(_vouchable(core, asset, self._purpose, data))
         is_whole = len(outputs) == len(self._step.outputs)
@@ -307,7 +312,9 @@ def _origin(core: Core, data: _Data) -> bytes:
     )
 
 
-def _crossed(core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm]) -> Crossing:
+def _crossed(
+    core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm], notes: Sequence[ColumnNoteForm]
+) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
     classed: Classed = defaultdict(set)
@@ -321,8 +328,8 @@ def _crossed(core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm]
         keys = data.columns.get(name, frozenset[bytes]()).union(said.get(name, ()))
         classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
         classed[name, ""].update(said.get(name, ()))
-        for note in forms[0].column_notes:
-            read = {column_key(column_spelled(source)) for source in note.sources}
+        for note in notes:
+            read = {key for source in note.sources for key in keys_of(column_spelled(source))}
             if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
                 classed[name, ""].add(column_key(column_spelled(note.name)))
     state = msgspec.structs.replace(state, column_classes=packed(governance, classed))

@@ -11,7 +11,8 @@ import msgspec
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.following import EVERY, given, labels_of, listing, naming, unpacked
 from comity.attestation.judgement.lineage import Input
-from comity.node.client.forms import ColumnNoteForm, OutputForm
+from comity.node.client.column_forms import REPLACED, ColumnCopy
+from comity.node.client.forms import ColumnNoteForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
@@ -32,6 +33,7 @@ def with_notes(
     classes: tuple[ItemClass, ...],
     outputs: Mapping[str, OutputForm],
     supposed: Sequence[Input] = (),
+    copies: Sequence[ColumnCopy] = (),
 ) -> tuple[ItemClass, ...]:
     """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
 
@@ -40,6 +42,7 @@ def with_notes(
     Args:
         outputs: by whole asset id.
         supposed: inputs that count as made, beside those of the classes.
+        copies: as `copies_counted` gives them.
 
     Raises:
         Refused: `form_invalid`, if a note names something that is not a class.
@@ -48,7 +51,9 @@ def with_notes(
     if (
         governance is None
         or governance.edition < Edition.THIRD
-        or not any(each.column_notes or each.keeps_rows or each.is_unseen for each in outputs.values())
+        or not (
+            copies or any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
+        )
     ):
         return classes
     classed: set[bytes] = set()
@@ -61,7 +66,8 @@ def with_notes(
     # Parents come before the outputs that are made from them.
     for group in classes:
         output = outputs[group.asset]
-        forms = output.column_notes
+        own_copies = [copy for copy in copies if copy.asset == group.asset]
+        forms = with_copied_sources(governance, output.column_notes, own_copies)
         classed.update(*naming(governance, group.asset).values())
         if any(ALL_COLUMNS in form.sources for form in forms):
             names = sorted(
@@ -74,12 +80,35 @@ def with_notes(
             ]
         if output.keeps_rows and (output.columns is not None or not group.columns):
             forms = _with_older_rows(core, governance, group, forms)
-        notes = _notes(group.asset, forms, classed)
+        notes = _notes(group.asset, forms, classed, own_copies)
         classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())
         for crossing in group.crossings:
             classed.update(*unpacked(governance, crossing.state.column_classes).values())
         noted.append(msgspec.structs.replace(group, column_notes=notes))
     return with_undeclared(core, noted, outputs, supposed)
+
+
+def copies_counted(core: Core, form: StepForm) -> Sequence[ColumnCopy]:
+    """The copies of columns that a coalition takes into account: none before the fifth edition."""
+    return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
+
+
+def with_copied_sources(
+    governance: Governance, forms: Iterable[ColumnNoteForm], copies: Iterable[ColumnCopy]
+) -> list[ColumnNoteForm]:
+    """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
+    notes = list(forms)
+    for copy in copies:
+        note = next((note for note in notes if note.name == copy.column), ColumnNoteForm(copy.column))
+        # No class follows into a column that a policy lists with another class, so the note states the classes.
+        is_listed = any(
+            column_key(column_spelled(copy.column)) in keys
+            for keys in listing(governance, copy.asset).values()
+        )
+        classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
+        notes = [other for other in notes if other is not note]
+        notes.append(ColumnNoteForm(copy.column, [*note.classes, *classes], [*note.sources, copy.source]))
+    return notes
 
 
 def _names_read(
@@ -124,16 +153,26 @@ def _with_older_rows(
     return list(found.values())
 
 
-def _notes(asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes]) -> tuple[ColumnNote, ...]:
+def _notes(
+    asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes], copies: Sequence[ColumnCopy]
+) -> tuple[ColumnNote, ...]:
     found: list[ColumnNote] = []
     for form in sorted(forms, key=lambda each: each.name):
         name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
         sources = {each for each in map(column_spelled, form.sources) if column_key(each) != column_key(name)}
         kept = sorted(each for each in sources if EVERY in classed or keys_of(each) & classed)
-        if classes or kept:
+        whole = [copy for copy in copies if copy.is_whole and copy.column == form.name]
+        # Names of another coalition do not cross, unless an obligation has named them already.
+        known = (copy for copy in whole if REPLACED in copy.classes or column_spelled(copy.source) in kept)
+        copy_of = sorted({column_spelled(copy.source) for copy in known})
+        if classes or kept or copy_of:
             try:
-                found.append(msgspec.convert({"name": name, "classes": classes, "sources": kept}, ColumnNote))
+                found.append(
+                    msgspec.convert(
+                        {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}, ColumnNote
+                    )
+                )
             except msgspec.ValidationError as exc:
                 said = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
                 hint = "write a class in lower-case letters, digits and _, as in personal"

@@ -23,6 +23,7 @@ from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.bounds import require_bounds
@@ -31,7 +32,7 @@ from comity.node.facts.unnamed_runs import realm_under
 from comity.node.facts.versions import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
 from comity.node.intents.drafting.authorities import Defaults, credential_of, ticket_of
-from comity.node.intents.drafting.column_notes import with_notes
+from comity.node.intents.drafting.column_notes import copies_counted, with_notes
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
 from comity.node.messages.escaping import word
 from comity.node.messages.misfits import misfit
@@ -214,9 +215,8 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     require_purpose(core, purpose, credential.body, is_known=isinstance(form, Share) and form.purpose_known)
     realm = realm_of(way) or realm_under(credential.body)
-    classes = with_notes(
-        core, _classes(core, form, realm), {asset_id(core, o.asset): o for o in form.outputs}
-    )
+    outputs = {asset_id(core, output.asset): output for output in form.outputs}
+    classes = with_notes(core, _classes(core, form, realm), outputs, copies=copies_counted(core, form))
     code = id_in_form(form.code, "code")
 
     def equal(digest: bytes) -> bytes:
@@ -229,6 +229,8 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
             "purpose": purpose,
             "step": form.step,
         }
+        if form.column_copies:
+            asked["column_copies"] = sha256(msgspec.json.encode(form.column_copies))
         if way != "staged":
             asked["way"] = way
         if form.configuration:
@@ -240,6 +242,7 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     before = equal(id_in_form(form.context.code, "context.code")) if form.context is not None else dedup
     now = core.clock.now()
     # A withdrawn intent stays withdrawn. An equal one within the same second differs from it by its `expires`.
+    # So does a second intent in a coalition that learns nothing of its copies.
     withdrawn = sum(row.status == "withdrawn" for row in core.store.intents(dedup=dedup))
     body = Intent(
         salt=NO_SALT,
@@ -253,7 +256,7 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
         ),
         run=run,
         classes=classes,
-        expires=now + ASK_AGE_S_MAX - withdrawn,
+        expires=now + ASK_AGE_S_MAX - withdrawn - len(form.column_copies),
         attempts_max=ATTEMPTS_MAX,
     )
     require_bounds(body, core.holdings.edition)
@@ -425,7 +428,18 @@ def _inputs(core: Core, form: StepForm, realm: str) -> tuple[bytes, ...]:
             409,
             input_hint(core, asset, realm, partition, others),
         )
-    return tuple(sorted(found))
+    return tuple(sorted(_read_before(core, form.follows, found) if form.follows else found))
+
+
+def _read_before(core: Core, follows: str, newest: set[bytes]) -> set[bytes]:
+    """The versions that a step has read under an earlier intent, and those of the newest that it has made under it."""
+    first = core.holdings.get(dict(together(core, id_in_form(follows, "follows"))).get(core), Intent)
+    if first is None:
+        return newest
+    made = (
+        version.id for version in core.holdings.get_all(newest, Actuation) if version.body.intent == first.id
+    )
+    return {*first.body.inputs(), *made}
 
 
 def observed_hint(core: Core, asset: str) -> str:

@@ -10,6 +10,7 @@ import contextlib
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.claims import columns_within
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.judge import judge
+from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import StepForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
@@ -120,6 +122,20 @@ class Observer:
         if len(self._counted) > RUNS_COUNTED_MAX:
             self._counted.popitem(last=False)
         return is_new
+
+
+def note_contact_columns(core: Core, form: ContactColumns) -> ContactColumns:
+    """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
+    for coalition in core.coalitions.present():
+        rows = (
+            coalition.store.observations(asset_id(coalition, form.asset)) if form.asset.isprintable() else []
+        )
+        for row in rows:
+            seen = seen_in(row)
+            contacts = dict(islice({**seen.contacts, **form.columns}.items(), COLUMNS_KEPT_MAX))
+            state = msgspec.json.encode(msgspec.structs.replace(seen, contacts=contacts))
+            coalition.store.save_observation(Observation(row.asset, row.reason, state, row.updated))
+    return form
 
 
 def note_alive(core: Core) -> None:

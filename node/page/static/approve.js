@@ -144,11 +144,12 @@ function output(group, said, all) {
 }
 
 /** The requester's word on one column. It can only add classes. */
-const columnNote = ({ name, classes, sources }) => [
+const columnNote = ({ name, classes, sources, copy_of }) => [
   "column ",
   quoted(name),
   (classes ?? []).map((each) => [", classed ", quoted(each)]),
   (sources ?? []).map((each) => [", made from ", quoted(each)]),
+  (copy_of ?? []).map((source) => [", holds the values of ", quoted(source)]),
 ];
 
 /** Data of another coalition of the requester. Only the requester vouches for what is said of them. */

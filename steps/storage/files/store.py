@@ -157,6 +157,15 @@ class Files(Store):
             raise adopted.beyond
         return written_table(adopted.data, self.form)
 
+    def described(self, value: object) -> object:
+        from comity.steps.tables.parquet_batches import ParquetTable
+
+        if isinstance(value, WrittenFile) and self.form == "parquet":
+            with contextlib.suppress(FileError):
+                if (large := opened_large(Path(value.path))) is not None:
+                    return ParquetTable(large)
+        return Store.described(self, value)
+
     def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
         pattern = published_by(self.publish, slot.name)
         if pattern is None:

@@ -1,0 +1,72 @@
+"""Gives the course the values of a step's inputs and outputs, so that it finds copies of classed columns."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.project_managers import loaded_by_other_ops
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
+from comity.steps.course.errors import WriteRefused, refusing
+from comity.steps.engines.table import Table
+from comity.steps.project_stores.kept_content import data_at
+from comity.steps.tables.formats import is_table
+
+
+def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> None:
+    """Load the inputs of a graph again in an op that makes its outputs. The other ops may run in other processes."""
+    if not dict(step.outputs_of(context)):
+        return
+    for key, load in loaded_by_other_ops(context):
+        name = name_in(context, key)
+        if not step.comparison().has_classes:
+            return
+        for partition in (entry.partition for entry in step.form.inputs if entry.asset == name):
+            try:
+                value = load(partition)
+            except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+                text = "Comity: %s cannot be loaded again in this op (%s), so no output is compared with its values."
+                context.log.warning(text, name, type(exc).__name__)
+            else:
+                step.note_loaded(name, value, partition)
+
+
+def compared(
+    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
+) -> dg.Output[Any]:
+    """Compare an output before Dagster logs its metadata, which a narrower permit withholds."""
+    name, intent = "/".join(key.path), step.answer.intent
+
+    def describe(value: object) -> object:
+        from comity.steps.tables.seen_tables import seen_in
+
+        manager, place = manager_of(context, output.output_name), step.data_place(context, key)
+        tables: dict[str | None, object] = {
+            None: manager.described(value) if isinstance(manager, BindsContent) else value
+        }
+        if place is not None and not isinstance(place, Table) and not is_table(value):
+            for partition in partitions_of(context, key):
+                # The check of the stored data says if the place cannot be read.
+                with contextlib.suppress(Exception):
+                    tables[partition] = seen_in(data_at(place, partition))
+        return tables
+
+    with refusing(WriteRefused, f"{name} is not written", step.answer):
+        value = step.compare(name, output.value, describe)
+    step.compared_ahead.add(name)
+    if step.answer.intent != intent:
+        step.begin_again(context)
+    return with_value(output, value)
+
+
+def with_value(output: dg.Output[Any], value: object) -> dg.Output[Any]:
+    if value is output.value:
+        return output
+    return type(output)(
+        value, output.output_name, output.metadata, data_version=output.data_version, tags=output.tags
+    )

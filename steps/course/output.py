@@ -1,0 +1,96 @@
+"""The one port for outputs. Each kind of store implements it, and each kind of step only calls it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, final
+
+from comity.node.client import PermittedOutput
+from comity.steps.course.course import Course
+from comity.steps.course.versions import NewVersion
+from comity.steps.storage.port import Measured, Slot
+
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
+
+class Output(ABC):
+    """Some partitions of one asset, on their way from a step's result to their records.
+
+    A step calls `hand_over`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
+    permit, `FileError` if the store refuses, and `StepError` if the node does.
+
+    Attributes:
+        value: the result of the step.
+        versions: from `hand_over` on, a version for each slot. It says what became of the slot, also after an error.
+    """
+
+    def __init__(self, course: Course, slots: Iterable[Slot], value: object = None) -> None:
+        self.course, self.slots, self.value = course, list(slots), value
+        self.versions: list[NewVersion] = []
+
+    @property
+    def permitted(self) -> list[PermittedOutput]:
+        return [version.permitted for version in self.versions]
+
+    @final
+    def hand_over(self) -> None:
+        """Compare the result with the step's inputs, which may narrow the permit, and then apply the permit."""
+        course, name = self.course, self.slots[0].name
+        if name not in course.compared_ahead:
+            self.value = course.compare(name, self.value, self.describe)
+        course.compared_ahead.discard(name)
+        self.versions = [
+            NewVersion(slot, course.begun(course.permitted(name, slot.partition))) for slot in self.slots
+        ]
+        self.apply()
+
+    def describe(self, value: object) -> object:
+        """The tables for which the result stands, as `columns_computed` takes them."""
+        return value
+
+    @abstractmethod
+    def apply(self) -> None:
+        """Take out of the result what the permit withholds, before the store gets it."""
+
+    @abstractmethod
+    def check(self) -> None:
+        """Check what the store holds against the permit, and hash it."""
+
+    @abstractmethod
+    def record(self) -> None:
+        """Have the node sign what was seen."""
+
+    @final
+    def write(self) -> list[NewVersion]:
+        """Go the whole way at once."""
+        self.hand_over()
+        self.check()
+        self.record()
+        return self.versions
+
+
+class KeptOutput(Output):
+    """An output in a store that cannot stage. If it gets no record, the data stay, and no governed step accepts them.
+
+    Attributes:
+        restricted: what Comity has taken out.
+    """
+
+    restricted: Restricted | None = None
+
+    def apply(self) -> None:
+        """By default the data are stored already."""
+
+    @abstractmethod
+    def stored(self) -> Mapping[str, Measured]:
+        """The content of each partition, after `require_within` has passed it with all older rows."""
+
+    def check(self) -> None:
+        contents = self.stored()
+        for version in self.versions:
+            version.measured = contents[version.slot.partition]
+
+    def record(self) -> None:
+        self.course.record_in_place(self.versions, self.restricted)

@@ -1,0 +1,57 @@
+"""An output that the project's own code saves: an IO manager of Dagster, or `save` of `comity.Asset`."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from comity.steps.course.output import KeptOutput
+from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.storage.port import LAKE_TABLE, Measured, with_older_rows
+
+if TYPE_CHECKING:
+    from comity.node.client.subject_index import Subjects
+
+
+class SavedOutput(KeptOutput):
+    """The step has the project save `value` between `hand_over` and `check`. The store may add it to older rows.
+
+    Attributes:
+        held: the output under its permit. `apply` sets it.
+        given: describes the value that the store has got; None if the step has stored its data by itself.
+        subjects: the subjects in each partition of that value.
+    """
+
+    held: Held
+    given: Given | None = None
+    subjects: Mapping[str, Subjects] = {}
+
+    @abstractmethod
+    def content(self, held: Held) -> Measured:
+        """The content of one partition as the store holds it now, checked against the permit."""
+
+    def may_add(self) -> bool:
+        """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
+        return True
+
+    def stored(self) -> dict[str, Measured]:
+        self.restricted = self.given.restricted if self.given is not None else None
+        contents = {one.partition: self.content(replace(self.held, permitted=one)) for one in self.permitted}
+        rows = sum(content.rows for content in contents.values())
+        return {
+            partition: replace(self._with_older_rows(content, rows), subjects=self.subjects.get(partition))
+            for partition, content in contents.items()
+        }
+
+    def _with_older_rows(self, content: Measured, rows: int) -> Measured:
+        """Say whether the store has kept older rows, among its `rows` of these partitions. A lake's files show that."""
+        given = self.given
+        if content.media_type.startswith(LAKE_TABLE):
+            return content
+        if given is None:
+            return with_older_rows(content, kept=self.may_add())
+        content = replace(content, older_columns=given.older_columns(content.columns, rows))
+        is_known = given.is_counted and content.rows and len(self.slots) == 1
+        return with_older_rows(content, kept=rows > given.rows if is_known else self.may_add())

@@ -1,0 +1,147 @@
+"""An output in a store of Comity. It is staged where no reader looks, read back, recorded, and then put in place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import cast
+
+from comity.node.client import NodeError, PermittedOutput
+from comity.protocol.spelling import asset_spelled
+from comity.steps.course import versions
+from comity.steps.course.course import Course
+from comity.steps.course.errors import WriteRefused, unanswered
+from comity.steps.course.output import Output
+from comity.steps.course.versions import NewVersion
+from comity.steps.storage.declared_columns import NOTHING, Declared
+from comity.steps.storage.input_asset import finish_recorded
+from comity.steps.storage.port import Slot, portions
+from comity.steps.storage.store import Store
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
+from comity.steps.tables.formats import UnwritableError
+
+
+class StagedOutput(Output):
+    """A table for each slot, or the store's description of one that the work has written itself.
+
+    Many partitions are staged some at a time: `record` goes on with the next. Call `close` at the end.
+
+    Attributes:
+        to_apply: the part of the permit that is still to be applied, if the table has met the rest.
+        kind: the kind of table that readers get if they ask for none; by default the table's own.
+        must_fit: whether a written table is checked whole, also if only a sample of it is kept.
+    """
+
+    to_apply: PermittedOutput | None = None
+    kind = ""
+    must_fit = False
+
+    def __init__(
+        self,
+        course: Course,
+        store: Store,
+        tables: Mapping[Slot, object],
+        declared: Callable[[Slot], Declared] = lambda _: NOTHING,
+    ) -> None:
+        super().__init__(course, tables, dict(tables))
+        self._store, self._declared, self._folder = store, declared, kept_in(course.answer)
+        self._storage = store.storage(self._folder)
+        self._portions: Iterator[Sequence[NewVersion]] = iter(())
+        self._staged: Sequence[NewVersion] = ()
+        self._has_lazy = False
+
+    def describe(self, value: object) -> object:
+        return self._store.described(value)
+
+    def apply(self) -> None:
+        _settle(self.course, self._store, self.slots)
+        tables = cast("dict[Slot, object]", self.value)
+        prepared = (self.prepare(version, tables.pop(version.slot)) for version in self.versions)
+        self._portions = iter(portions(prepared, lambda version: version.prepared))
+        self._stage_next()
+
+    def prepare(self, version: NewVersion, table: object) -> NewVersion:
+        """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written."""
+        permitted, version.declared = self.to_apply or version.permitted, self._declared(version.slot)
+        is_written, is_sample = self._store.is_written(table), self.course.answer.way == "sampled"
+        if is_written and (self.must_fit or not is_sample):
+            version.prepared = self._storage.adopt(table, permitted)
+            version.restricted = version.prepared.restricted
+            if not is_sample or version.prepared.beyond is not None:
+                return version
+        from comity.steps.permits.restriction import restricted
+        from comity.steps.tables.columns import with_empty_texts
+        from comity.steps.tables.data_frames import PANDAS, is_lazy, kind_of, marked
+
+        self._has_lazy |= is_lazy(table)
+        kind, is_frame = self.kind or kind_of(table), kind_of(table) == PANDAS and not is_written
+        if is_sample:
+            table = sample_of(self._store.table_written(table) if is_written else table)
+        version.restricted = restricted(table, permitted)
+        kept = version.restricted.table
+        if is_frame and getattr(kept, "num_rows", None) == 0:
+            kept = with_empty_texts(kept, version.declared.types)
+        version.prepared = self._storage.prepare(marked(kept, kind))
+        return version
+
+    def _stage_next(self) -> bool:
+        self.close()
+        self._staged = next(self._portions, ())
+        if self._staged:
+            versions.stage(self._storage, self._staged)
+        return bool(self._staged)
+
+    def check(self) -> None:
+        """Note the problem of each version that must not be promoted. `record` discards it, and raises the error."""
+        versions.read_back(self._storage, self._staged)
+        try:
+            for version in self._staged:
+                self.course.require_promotable(version.slot)
+            # Tables that are not lazy were all computed before the first one was staged.
+            if self._has_lazy or self._staged[0] is self.versions[0]:
+                self.course.require_same_code()
+        except UnwritableError as exc:
+            for version in self._staged:
+                version.problem = version.problem or exc
+
+    def record(self) -> None:
+        """Also promote the versions, and give partners their copies."""
+        versions.commit(self._storage, self._staged, self.course.worked_ms(), self._promoted)
+        while self._stage_next():
+            self.check()
+            versions.commit(self._storage, self._staged, self.course.worked_ms(), self._promoted)
+
+    def _promoted(self, version: NewVersion) -> None:
+        self.course.recorded(version)
+        member = version.permitted.asset.partition("/")[0]
+        copies = self._store.copies(member, version.slot) if self._folder == IN_PLACE else None
+        if copies is not None:
+            from comity.protocol.sidecar import with_salt
+
+            is_whole = version.prepared.parts is None and not version.output.sealed
+            data = version.prepared.data if is_whole else None
+            sidecar = with_salt(version.sidecar, version.prepared.salt_beside)
+            version.copied = copies.make(self.course.client, version.actuation, data, sidecar)
+
+    def discard(self) -> None:
+        """Delete the staged versions of which the node was not told."""
+        for version in self._staged:
+            if version.staged is not None and version.became == "not_made":
+                self._storage.discard(version.staged)
+                version.staged = None
+
+    def close(self) -> None:
+        """Release locks and memory. The next process settles a version that is still staged."""
+        versions.release(self._storage, self._staged)
+
+
+def _settle(course: Course, store: Store, slots: Sequence[Slot]) -> None:
+    """Put versions in place that an earlier writer has had recorded."""
+    folder = kept_in(course.answer)
+    for slot in store.storage(folder).unsettled(slots):
+        asset = store.own(asset_spelled(slot.name), slot.path)
+        try:
+            own = asset if folder == IN_PLACE else asset.apart(folder)
+            finish_recorded(course.client, own, slot.partition, course.answer.apart)
+        except NodeError as exc:
+            what = f"the earlier staged data of {slot.words()} cannot be verified"
+            raise unanswered(WriteRefused, what, exc, course.answer) from exc

@@ -1,0 +1,140 @@
+"""Whether chance explains that two columns share values. Counts, years, flags and common words overlap all the time.
+
+All values have the spelling of `column_values.spelled`. Spec: docs/spec/lineage.md section 6.1.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+from decimal import Decimal
+from itertools import pairwise
+from typing import Final
+
+MANY: Final = 32
+"""Shared numbers, dates or short codes that count as many. The largest value in each of some groups gives fewer."""
+SEVERAL: Final = 10
+"""The same, if they are at least a tenth of the input's values."""
+CHANCE_MAX: Final = 1e-6
+"""The likelihood of an overlap below which it counts as evidence."""
+DENSITY_MAX: Final = 0.5
+"""Values lie sparsely if the input has at most this share of their neighbours."""
+WORDS_CHARS: Final = 20
+"""Characters of shared words that count as evidence, however many rows have each. The points of the compass have 18."""
+IDENTIFIER_CHARS: Final = 8
+"""Characters from which on one rare text is evidence. A whole number needs more digits, because counts get so large."""
+ORDER_BITS: Final = 16
+"""The least information in a sequence that is evidence: one bit for each change, and some for each value."""
+
+_NUMBER: Final = re.compile(r"-?[0-9]{1,24}(\.[0-9]{1,24})?")
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ t][0-9]{2}:[0-9]{2}.*)?")
+_FIGURE: Final = re.compile(
+    r"-?[0-9.]+e[+-]?[0-9]{1,3}|[0-9]{4}-?[hqw][0-9]{1,2}|[0-9]{1,4}([./-])[0-9]{1,2}\1[0-9]{2}( .*)?"
+    r"|[0-9]{1,2}([./-])[0-9]{1,2}\2[0-9]{4}( .*)?|[(\[].*, .*[)\]]|([\W_]*[0-9]){0,6}[\W_]*|[0-9]{4}-[0-9]{4}"
+)
+"""Other spellings of numbers, dates, periods and ranges."""
+_COMMON: Final = re.compile(
+    r".{0,3}|\W*(none|null|na|unknown|missing|other|undefined|unspecified|not \w+|no \w+|true|false|male|female|high"
+    r"|medium|total|hidden|redacted|anonymous|deleted|active|inactive|pending)\W*"
+)
+"""Short codes, and words that code writes by itself."""
+_ROUND: Final = 27 * 10**18
+"""Its divisors are the steps of round numbers, and of days in seconds."""
+_WEEK_S: Final = 604_800
+_YEARS: Final = range(1800, 2200)
+
+
+def is_identifier(value: str, *, is_rare: bool) -> bool:
+    """Whether one value can be traced to its input: an address, a UUID, or a long number or code that few rows have."""
+    if "@" in value[1:-1]:
+        return True
+    if not is_rare:
+        return False
+    if value.isdecimal():
+        return len(value.rstrip("0")) > IDENTIFIER_CHARS
+    return _is_word(value) and len(value) >= IDENTIFIER_CHARS and any(map(str.isdigit, value))
+
+
+def _is_word(value: str) -> bool:
+    return not any(form.fullmatch(value) for form in (_NUMBER, _DATE, _FIGURE, _COMMON))
+
+
+def are_telling_texts(shared: Mapping[str, bool]) -> bool:
+    """Whether shared values are texts that no code would come by otherwise. Each maps to whether it is rare."""
+    if any(is_identifier(value, is_rare=is_rare) for value, is_rare in shared.items()):
+        return True
+    words = list(filter(_is_word, shared))
+    if sum(len(word) for word in words if shared[word]) >= IDENTIFIER_CHARS:
+        return True
+    if sum(map(len, words)) >= WORDS_CHARS:
+        return True
+    return sum(value[0].isalpha() for value in shared) >= MANY
+
+
+def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]) -> bool:
+    """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input."""
+    needed = min(MANY, max(SEVERAL, distinct // SEVERAL))
+    for form, neighbours_of in ((_NUMBER, _next_numbers), (_DATE, _next_dates)):
+        values = list(filter(form.fullmatch, shared))
+        if len(values) >= needed and (neighbours := neighbours_of(values)):
+            density = max(share_in_input(neighbours), 1 / len(neighbours))
+            return density <= DENSITY_MAX and density ** len(values) <= CHANCE_MAX
+    return False
+
+
+def _next_numbers(values: Sequence[str]) -> list[str]:
+    """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
+    places = max(len(value.partition(".")[2]) for value in values)
+    step = Decimal(math.gcd(_ROUND, *(int(Decimal(value).scaleb(places)) for value in values))).scaleb(
+        -places
+    )
+    return [_like(Decimal(value) + move, value) for value in values for move in (step, -step)]
+
+
+def _like(number: Decimal, value: str) -> str:
+    """A number with the zeros in front that a value has."""
+    return f"{number.normalize():f}".zfill(len(value) if value.isdecimal() and value[0] == "0" else 0)
+
+
+def _next_dates(values: Sequence[str]) -> list[str]:
+    """The moments one step before and after each value; none if the values stand for months, or are no dates."""
+    try:
+        moments = [datetime.fromisoformat(value[:19]).replace(tzinfo=None) for value in values]
+        if all(1 in (moment.day, (moment + timedelta(days=1)).day) for moment in moments):
+            return []
+        step = timedelta(
+            seconds=math.gcd(_WEEK_S, *(int((moment - moments[0]).total_seconds()) for moment in moments))
+        )
+        return [
+            (moment + move).isoformat(value[10:11] or " ")[: len(value)] + value[19:]
+            for moment, value in zip(moments, values, strict=True)
+            for move in (step, -step)
+        ]
+    except (ValueError, OverflowError):
+        return []
+
+
+def is_telling_order(first: Sequence[str], changes: int, distinct: int) -> bool:
+    """Whether no code would put these values into the same order as the input, unless it took them from there.
+
+    Args:
+        first: the first of the `distinct` values, in the order of the rows.
+        changes: the number of rows with another value than the row before.
+    """
+    if changes < distinct and _counts_on(first):
+        return False
+    return changes + sum(3 * min(len(value), 2) for value in first) >= ORDER_BITS
+
+
+def _counts_on(values: Sequence[str]) -> bool:
+    """Whether values follow each other as row numbers, years, days or months do."""
+    if all(map(_DATE.fullmatch, values)):
+        following = _next_dates(values)[:-2:2]
+        return following in ([], list(values[1:]))
+    if not all(map(_NUMBER.fullmatch, values)):
+        return all(map(_FIGURE.fullmatch, values)) and list(values) == sorted(values)
+    if any(Decimal(after) - Decimal(before) != 1 for before, after in pairwise(values)):
+        return False
+    return Decimal(values[0]) <= 1 or int(Decimal(values[0])) in _YEARS

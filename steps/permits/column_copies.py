@@ -1,0 +1,285 @@
+"""Find the values of classed input columns in the columns of an output, whatever their names.
+
+Classed columns are hashed when they are loaded. The other columns of the inputs only matter if they could explain a
+match, so they are kept as they were, and hashed then. Importing this module imports pandas and pyarrow.
+
+Spec: docs/spec/lineage.md section 6.1.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, Literal
+
+import numpy as np
+
+from comity.steps.permits import chance
+from comity.steps.tables.arrow import pa, pc, pd, shows_no_value
+from comity.steps.tables.column_values import (
+    Column,
+    hashes_of,
+    is_number_or_time,
+    leaves_of,
+    sample_of,
+    spelled,
+)
+from comity.steps.tables.contact_values import addresses_within, contact_kind, kind_of_most
+
+NEARLY_ALL: Final = 0.9
+"""The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
+LARGE_PART: Final = 0.3
+"""The share of its distinct values, or of those of the source, from which on a column holds some of its words."""
+RARE: Final = 0.05
+"""A value that more than this share of the rows has, and more than two rows, is no single person's."""
+SAMPLE_VALUES: Final = 1_000
+"""Values by which a column of numbers is ruled out, and shared values that are tested for chance."""
+KEPT_CELLS_MAX: Final = 20_000_000
+"""Cells without a class that are kept of earlier loads. A step may read its partitions one by one to save memory."""
+CODES_MAX: Final = 10_000
+"""Distinct values that are remembered of a column beyond that, beside those that its table has in a classed column."""
+
+
+@dataclass(eq=False)
+class InputColumn:
+    """A column of an input, with all of its partitions that were loaded."""
+
+    asset: str
+    name: str
+    parts: list[Any] = field(default_factory=list[Any])
+    """The hashes of the rows of each partition."""
+    unhashed: deque[Column] = field(default_factory=deque[Column])
+    _counts: Any = None
+
+    def hash_next(self) -> None:
+        self.parts.append(
+            _joined([hashes_of(spelled(leaf)) for leaf in leaves_of(self.unhashed.popleft().read())])
+        )
+        self._counts = None
+
+    @property
+    def counts(self) -> Any:
+        """The number of rows of each value, by its hash."""
+        while self.unhashed:
+            self.hash_next()
+        if self._counts is None:
+            self._counts = pd.Series(_joined(self.parts)).value_counts(sort=False)
+        return self._counts
+
+    def has(self, hashes: Any) -> Any:
+        return self.counts.index.get_indexer(hashes) >= 0
+
+    def has_in_order(self, rows: Any) -> bool:
+        return self.has(rows[:1]).all() and any(
+            np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
+        )
+
+    def may_have_words(self) -> bool:
+        leaves = (leaf for column in self.unhashed for leaf in leaves_of(column.read()))
+        return bool(self.parts) or not all(map(is_number_or_time, leaves))
+
+
+class LoadedColumns:
+    """The columns of all inputs that Comity has loaded for a step."""
+
+    def __init__(self) -> None:
+        self.columns: dict[tuple[str, str], InputColumn] = {}
+        self._kept = deque[tuple[InputColumn, Column, list[Any]]]()
+        self._kept_cells = 0
+
+    def add(self, asset: str, columns: Iterable[Column], is_classed: Callable[[str], bool]) -> None:
+        self._shrink()
+        classed: list[Any] = []
+        for column in columns:
+            loaded = self.columns.setdefault((asset, column.name), InputColumn(asset, column.name))
+            loaded.unhashed.append(column)
+            if is_classed(column.name):
+                loaded.hash_next()
+                classed.append(loaded.parts[-1])
+            else:
+                self._kept.append((loaded, column, classed))
+                self._kept_cells += column.rows
+
+    def _shrink(self) -> None:
+        while self._kept_cells > KEPT_CELLS_MAX:
+            loaded, column, classed = self._kept.popleft()
+            self._kept_cells -= column.rows
+            if loaded.unhashed and loaded.unhashed[0] is column:
+                loaded.hash_next()
+                distinct: Any = pd.Series(loaded.parts.pop()).drop_duplicates()
+                loaded.parts.append(
+                    _joined([distinct[:CODES_MAX], distinct[distinct.isin(_joined(classed))]])
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A column of an output that has `all` or `some` of its values from a source, or of which nobody can tell."""
+
+    column: str
+    source: InputColumn
+    extent: Literal["all", "some", "doubtful"]
+
+
+class OutputColumn:
+    """The single values of an output's column, or of one of its fields. Batches without a classed value only count."""
+
+    def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
+        self.name, self.sources = name, sources
+        self._texts: list[Any] = []
+        self._rows: list[Any] = []
+        self._other_values = 0
+        self._in_prose: list[InputColumn] = []
+
+    def add(self, cells: Any) -> None:
+        if is_number_or_time(cells):
+            sample = np.unique(hashes_of(spelled(sample_of(cells, SAMPLE_VALUES))))
+            if self._classed(sample).sum() <= LARGE_PART * len(sample):
+                self._other_values += len(sample)
+                return
+        texts = spelled(cells)
+        rows = hashes_of(texts)
+        is_classed = self._classed(rows)
+        if is_classed.any():
+            self._texts.append(texts)
+            self._rows.append(rows)
+        else:
+            self._other_values += len(np.unique(rows[:CODES_MAX]))
+        if not is_number_or_time(cells):
+            addresses = hashes_of(addresses_within(texts))
+            self._in_prose += (source for source in self.sources if source.has(addresses).any())
+
+    def _classed(self, hashes: Any) -> Any:
+        return np.logical_or.reduce([source.has(hashes) for source in self.sources])
+
+    @cached_property
+    def rows(self) -> Any:
+        return _joined(self._rows)
+
+    @cached_property
+    def _first_rows(self) -> Any:
+        """The row in which each distinct value is first. Masks and places of values refer to this array."""
+        return np.flatnonzero(~pd.Series(self.rows).duplicated().to_numpy())
+
+    @cached_property
+    def distinct(self) -> Any:
+        return self.rows[self._first_rows]
+
+    def _values(self, places: Any) -> Any:
+        return pa.chunked_array(self._texts).take(self._first_rows[places])
+
+    def _share(self, mask: Any) -> float:
+        return float(mask.sum()) / (len(mask) + self._other_values)
+
+    def _sample(self, source: InputColumn, mask: Any) -> dict[str, bool]:
+        """Some of the values that the source has, each with whether it is rare there."""
+        places = sample_of(pa.array(np.flatnonzero(mask)), SAMPLE_VALUES).to_numpy()
+        counts = source.counts.loc[self.distinct[places]] <= max(2, RARE * source.counts.sum())
+        return dict(zip(self._values(places).to_pylist(), counts, strict=True))
+
+    def matches(self, others: Sequence[InputColumn]) -> Iterator[Match]:
+        """The sources of the column's values. `others` are the input columns from which it would get no new class."""
+        shared = {source: mask for source in self.sources if (mask := source.has(self.distinct)).any()}
+        whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
+        for source, mask in whole.items():
+            if extent := self._as_copy(source, mask, others):
+                yield Match(self.name, source, extent)
+        parts = (
+            {}
+            if whole
+            else {source: mask for source, mask in shared.items() if self._has_some(source, mask, others)}
+        )
+        # Code may take each value from one of several columns.
+        is_made_of_parts = (
+            bool(parts) and self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
+        )
+        yield from (Match(self.name, source, "all" if is_made_of_parts else "some") for source in parts)
+        yield from (
+            Match(self.name, source, "some")
+            for source in dict.fromkeys(self._in_prose)
+            if source not in whole
+        )
+
+    def _as_copy(
+        self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
+    ) -> Literal["all", "doubtful", ""]:
+        """Judge a column that has nearly all of its values in common with a source."""
+        sample = self._sample(source, mask)
+        if self._is_telling(source, sample):
+            return "all" if self._unexplained(mask, others).any() else ""
+        if source.has_in_order(self.rows) and self._is_telling_order():
+            return "" if any(other.has_in_order(self.rows) for other in others) else "all"
+        if len(sample) < min(chance.MANY, max(3, len(source.counts))):
+            return ""
+        return "doubtful" if self._unexplained(mask, others).any() else ""
+
+    def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
+        if chance.are_telling_texts(sample):
+            return True
+        return chance.are_sparse(
+            list(sample), len(source.counts), lambda near: source.has(hashes_of(near)).mean()
+        )
+
+    def _is_telling_order(self) -> bool:
+        changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
+        return chance.is_telling_order(
+            self._values(slice(SAMPLE_VALUES)).to_pylist(), changes, len(self.distinct)
+        )
+
+    def _has_some(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
+        """Judge a column that has values of a source among other values."""
+        sample = self._sample(source, mask)
+        if not chance.are_telling_texts(sample):
+            return False
+        if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(None))):
+            # An address among remarks is a leak, also if an input had it there already.
+            return True
+        left = self._unexplained(mask, others)
+        sample = self._sample(source, left)
+        texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
+        if any(chance.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
+            return True
+        # Other people have the same names, and other numbers are equal, now and then.
+        is_large = left.sum() >= LARGE_PART * min(
+            len(left) + self._other_values, max(chance.MANY, len(source.counts))
+        )
+        return bool(is_large) and chance.are_telling_texts(sample)
+
+    def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
+        """Those values of a mask that none of the other columns has."""
+        has_words = pc.all(
+            pc.match_substring_regex(self._values(np.flatnonzero(mask)[:SAMPLE_VALUES]), "[a-z@]{2}")
+        ).as_py()
+        left = mask.copy()
+        for other in sorted(others, key=lambda other: other.name != self.name):
+            if has_words and not other.may_have_words():
+                continue
+            left &= ~other.has(self.distinct)
+            if not left.any():
+                break
+        return left
+
+
+@shows_no_value
+def matches(
+    columns: Iterable[Column],
+    loaded: Sequence[InputColumn],
+    sources_of: Callable[[str], Sequence[InputColumn]],
+) -> list[Match]:
+    """Compare the columns of an output with the loaded ones. `sources_of` gives those that a name may copy."""
+    compared: dict[tuple[str, int], OutputColumn] = {}
+    for column in columns:
+        sources = sources_of(column.name)
+        for place, leaf in enumerate(leaves_of(column.read())) if sources else ():
+            compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
+    return [
+        match
+        for output in compared.values()
+        for match in output.matches([other for other in loaded if other not in output.sources])
+    ]
+
+
+def _joined(hashes: Sequence[Any]) -> Any:
+    return hashes[0] if len(hashes) == 1 else np.concatenate([np.zeros(0, "uint64"), *hashes])

@@ -1,0 +1,72 @@
+"""The tables that a block of `comity.step` writes to a place that cannot stage. They wait until the block ends."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import replace
+
+from comity.steps.course.course import Course
+from comity.steps.course.saved_output import SavedOutput
+from comity.steps.permits.checking import require_within, result_in
+from comity.steps.permits.restriction import restricted
+from comity.steps.project_stores import spark_frames
+from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.stored_table import distinct_values, narrowed
+from comity.steps.python_api.assets import Asset
+from comity.steps.storage.port import Measured
+from comity.steps.tables.arrow import Table, arrow_table
+from comity.steps.tables.batches import whole
+from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.tables.formats import is_batch_frame
+from comity.steps.tables.subjects import subjects_in
+
+
+class SavedTable(SavedOutput):
+    """The permitted part of a table waits in memory, and that of a frame in Spark. `look` is as `content`."""
+
+    def __init__(
+        self, course: Course, asset: Asset, table: object, look: Callable[[Course, Held, Given], Measured]
+    ) -> None:
+        super().__init__(course, [asset.slot], table)
+        self._asset, self._look = asset, look
+
+    def apply(self) -> None:
+        asset, (permitted,) = self._asset, self.permitted
+        self.held = Held(self.course.answer, permitted, asset.columns or (), asset.load)
+        if is_batch_frame(self.value):
+            self.value, self.given = narrowed(
+                self.value, [permitted], self.held, lambda _: None, had_data=True
+            )
+            if asset.subject:
+                self.value, self.subjects = spark_frames.frame_subjects(
+                    self.value, asset.subject, {asset.partition: {}}
+                )
+            return
+        kept = restricted(self.value, permitted)
+        table = own_copy(whole(kept.table))
+        require_within(result_in(table), permitted)
+        if asset.subject:
+            self.subjects = {
+                asset.partition: subjects_in(asset.subject, table.column_names, lambda _: [table])
+            }
+        self.value, distinct = in_kind(table, kind_of(self.value)), distinct_values(table, permitted)
+        self.given = Given(
+            replace(kept, table=None),
+            table.column_names,
+            len(table),
+            had_data=True,
+            distinct=distinct,
+            is_counted=True,
+        )
+
+    def content(self, held: Held) -> Measured:
+        return self._look(self.course, held, self.given or Given())
+
+    def may_add(self) -> bool:
+        return self.given is None or not self.given.is_counted
+
+
+def own_copy(table: object) -> Table:
+    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
+    return copy.deepcopy(arrow_table(table))

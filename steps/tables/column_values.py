@@ -1,0 +1,223 @@
+"""The values of columns in one spelling, whatever their type and their kind of table, and hashes of these spellings.
+
+Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, cast
+
+import numpy as np
+
+from comity.steps.tables.arrow import is_query, is_reader, pa, pc, pd, shows_no_value
+from comity.steps.tables.batches import source_of
+from comity.steps.tables.data_frames import ARROW, POLARS, kind_of_class
+from comity.steps.tables.duckdb_types import is_relation
+from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
+from comity.steps.tables.pandas_types import decoded
+from comity.steps.tables.parquet_batches import ParquetTable
+from comity.steps.tables.seen_tables import Seen, array_of, columns_in, is_columnar
+
+ENGINE_ROWS: Final = 100_000
+"""Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
+_WORD: Final = 8
+_SHORT_BYTES: Final = 128
+"""Longer texts are hashed one by one, because each word of the longest text costs one pass over an array."""
+_MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
+_MASKS: Final = np.array([(1 << 8 * size) - 1 for size in range(_WORD + 1)], "uint64")
+_UUID_BYTES: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A column of a table, or of one of its batches or partitions. `read` gives its cells as an array of Arrow."""
+
+    name: str
+    rows: int
+    read: Callable[[], Any]
+
+
+def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Column]:
+    """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
+
+    Args:
+        unchanging: whether the columns have to keep their cells if somebody changes the value.
+    """
+    kind = kind_of_class(value.__class__)
+    if isinstance(value, pd.DataFrame | pd.Series):
+        frame: Any = pd.DataFrame(cast("Any", value))
+        levels = (
+            frame.index.get_level_values(at) for at, name in enumerate(frame.index.names) if name is not None
+        )
+        for cells in (*map(pd.Series, levels), *(cells for _, cells in frame.items())):
+            yield Column(
+                str(cells.name), len(frame), partial(array_of, cells.copy() if unchanging else cells)
+            )
+    elif kind == ARROW:
+        for place, name in enumerate(value.column_names):
+            yield Column(name, len(value), partial(value.select([place]).column, 0))
+    elif kind == POLARS:
+        yield from (Column(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns())
+    elif isinstance(value, ParquetTable):
+        yield from (Column(name, len(value), partial(_in_file, value, name)) for name in value.columns)
+    elif isinstance(value, Mapping) and not is_columnar(value):
+        for part in cast("Mapping[object, object]", value).values():
+            yield from columns_in_memory(part, unchanging=unchanging)
+    elif type(value) in (dict, list, tuple) and columns_in(value):
+        for part in value if any(map(is_table, value)) else [_frame_of(value)]:
+            yield from columns_in_memory(part, unchanging=unchanging)
+
+
+def _in_file(table: ParquetTable, name: str) -> Any:
+    return table.select([name]).whole().column(0)
+
+
+def _frame_of(rows: Any) -> Any:
+    """Plain rows as a data frame. pandas does not know the fields of pydantic's models."""
+    if is_columnar(rows):
+        return pd.DataFrame(rows)
+    return pd.DataFrame([dict(row) if hasattr(row.__class__, "model_fields") else row for row in rows])
+
+
+@shows_no_value
+def read_twice(value: Any) -> tuple[object, object]:
+    """A value to look at, and an equal one to write. A reader of Arrow gives its rows only once."""
+    if is_reader(value):
+        table = value.read_all()
+        return table, table.to_reader()
+    parts = cast("Mapping[object, object]", value) if isinstance(value, Mapping) else dict[object, object]()
+    if not any(map(is_reader, parts.values())):
+        return cast("object", value), cast("object", value)
+    pairs = {name: read_twice(part) for name, part in parts.items()}
+    return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
+
+
+def columns_computed(value: Any) -> Iterator[Column]:
+    """As `columns_in_memory`, also for a query or a stored table, which are read in batches.
+
+    Raises:
+        UnwritableError: a query fails, or would give no rows to the next reader.
+    """
+    if is_batch_frame(frame := value.frame if isinstance(value, Seen) else value):
+        yield from columns_in_memory(frame.limit(ENGINE_ROWS).toPandas())
+    elif isinstance(value, Seen):
+        yield from (column for part in value.parts(value.names) for column in columns_in_memory(part))
+    elif isinstance(value, Mapping) and not is_columnar(value):
+        for part in cast("Mapping[object, object]", value).values():
+            yield from columns_computed(part)
+    elif is_query(value) or is_relation(value):
+        source, rows = source_of(value), 0
+        for batch in source.read(None) if source is not None else [value.collect()]:
+            rows += len(batch)
+            yield from columns_in_memory(batch)
+        if rows and is_relation(value) and not len(value.limit(1)):
+            raise unwritable(
+                "not_a_table", "the relation gives its rows only once: return them as a table of Arrow"
+            )
+    elif is_table(value) and kind_of_class(value.__class__) is None and not is_spark(value.__class__):
+        yield from columns_in_memory(pa.table(value))
+    else:
+        yield from columns_in_memory(value)
+
+
+def leaves_of(cells: Any) -> Iterator[Any]:
+    """The arrays of single values in a column: the column itself, or the items and fields that it nests."""
+    cells = decoded(cells if isinstance(cells, pa.ChunkedArray) else pa.chunked_array([cells]))
+    kind = cells.type
+    if isinstance(kind, pa.BaseExtensionType):
+        yield from leaves_of(pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type))
+    elif pa.types.is_map(kind):
+        yield from leaves_of(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
+    elif pa.types.is_struct(kind):
+        yield from (leaf for field in cells.flatten() for leaf in leaves_of(field))
+    elif hasattr(kind, "value_field"):
+        yield from leaves_of(pc.list_flatten(cells))
+    else:
+        yield cells
+
+
+def is_number_or_time(cells: Any) -> bool:
+    """Whether the type of a leaf rules out that its values have words."""
+    return bool(pa.types.is_primitive(cells.type) or pa.types.is_decimal(cells.type))
+
+
+def spelled(cells: Any) -> Any:
+    """The values of a leaf as texts, trimmed and in lower case, in their order. Empty values are left out."""
+    try:
+        texts = _as_texts(cells.drop_null()).cast(pa.large_string()).combine_chunks()
+    except pa.ArrowException:
+        # Bytes that are no text, and types such as intervals.
+        texts = pa.array(list(map(repr, cells.drop_null().to_pylist())), pa.large_string())
+    if is_number_or_time(cells) or not len(texts):
+        return texts
+    if np.frombuffer(texts.buffers()[2] or b"", "int8").min(initial=0) >= 0:
+        texts = pc.ascii_lower(pc.ascii_trim_whitespace(texts))
+    else:
+        # Python writes `ß` as `SS` in capitals.
+        texts = pc.replace_substring(pc.utf8_lower(pc.utf8_upper(pc.utf8_trim_whitespace(texts))), "ß", "ss")
+    if pc.any(pc.ends_with(texts, ".0")).as_py():
+        # pandas writes whole numbers so if one is missing.
+        texts = pc.replace_substring_regex(texts, r"^(-?\d+)\.0$", r"\1")
+    is_filled = pc.not_equal(pc.binary_length(texts), 0)
+    return texts if pc.all(is_filled).as_py() else texts.filter(is_filled)
+
+
+def _as_texts(cells: Any) -> Any:
+    """A column whose cast to text spells equal values alike: `3.0` as `3`, and midnight as its date."""
+    kind = cells.type
+    if pa.types.is_timestamp(kind):
+        moments = cells.cast(pa.timestamp("us"), safe=False).cast(pa.large_string())
+        return pc.replace_substring(pc.replace_substring(moments, ".000000", ""), " 00:00:00", "")
+    if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        cells = cells.filter(pc.invert(pc.is_nan(cells)))
+        with contextlib.suppress(pa.ArrowInvalid):
+            return cells.cast(pa.int64())
+        return cells if pa.types.is_floating(kind) else cells.cast(pa.string()).cast(pa.float64())
+    if kind == pa.binary(_UUID_BYTES):
+        digits = np.frombuffer(b"".join(cells.to_numpy()).hex().encode(), "uint8").reshape(
+            -1, 2 * _UUID_BYTES
+        )
+        dashed = np.insert(digits, [8, 12, 16, 20], ord("-"), axis=1)
+        return pa.chunked_array([pa.array(dashed.view("S36").ravel())])
+    return cells
+
+
+def sample_of(cells: Any, size: int) -> Any:
+    """At most so many filled cells, from all over an array."""
+    filled = cells.drop_null()
+    return (
+        filled if len(filled) <= size else filled.take(np.linspace(0, len(filled) - 1, size).astype("int64"))
+    )
+
+
+def hashes_of(texts: Any | Sequence[str]) -> Any:
+    """A hash of 64 bits for each text of `spelled`. It holds only in this process, and hides nothing.
+
+    The hashes of pandas and Python need an object for each text, which takes five times as long.
+    """
+    array: Any = pa.array(texts, pa.large_string()) if isinstance(texts, Sequence) else texts
+    if not len(array):
+        return np.zeros(0, "uint64")
+    _, offsets, data = array.buffers()
+    bounds = np.frombuffer(offsets, "int64")[array.offset :][: len(array) + 1]
+    padded = np.concatenate([np.frombuffer(data, "uint8"), np.zeros(_WORD, "uint8")])
+    words: Any = np.ndarray(len(padded) - _WORD + 1, "<u8", padded, strides=(1,))
+    sizes = np.diff(bounds)
+    hashes = sizes.astype("uint64") * _MIXER
+    long = np.flatnonzero(sizes > _SHORT_BYTES)
+    hashes[long] = np.array(list(map(hash, array.take(long).to_pylist())), "int64").view("uint64")
+    sizes[long] = 0
+    shortest = sizes.min()
+    for start in range(0, sizes.max(), _WORD):
+        rows: Any = slice(None) if start < shortest else np.flatnonzero(sizes > start)
+        word = words[bounds[:-1][rows] + start] & _MASKS[np.minimum(sizes[rows] - start, _WORD)]
+        word ^= hashes[rows]
+        for _ in range(2):
+            word *= _MIXER
+            word ^= word >> np.uint64(32)
+        hashes[rows] = word
+    return hashes

@@ -1,0 +1,221 @@
+"""Which columns are copies of a classed input column, and which only overlap with it."""
+
+from __future__ import annotations
+
+import uuid
+from decimal import Decimal
+
+import duckdb
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from comity.steps.permits import column_copies
+from comity.steps.permits.column_copies import LoadedColumns, matches
+from comity.steps.tables.column_values import columns_computed, columns_in_memory, hashes_of, spelled
+from comity.steps.tables.contact_values import contact_columns
+from comity.steps.tables.formats import UnwritableError
+
+N = 400
+RANDOM = np.random.default_rng(1)
+PEOPLE = pd.DataFrame(
+    {
+        "id": np.arange(1, N + 1),
+        "email": [f"p{i}@mail.example" for i in range(N)],
+        "name": ["Straße " + "".join(RANDOM.choice(list("abcdéfgh"), 7)) for _ in range(N)],
+        "token": [uuid.UUID(bytes=RANDOM.bytes(16)) for _ in range(N)],
+        "phone": 49_300_000_000 + np.arange(N) * 104_729,
+        "mobile": [f"+49 171 {5550000 + i}" for i in range(N)],
+        "zip": [f"{n:05}" for n in RANDOM.integers(1000, 99999, N)],
+        "salary": RANDOM.integers(30, 90, N) * 1000,
+        "balance": RANDOM.integers(0, 10**6, N) / 100,
+        "born": pd.Timestamp("1940-01-01") + pd.to_timedelta(RANDOM.integers(0, 25_000, N), "D"),
+        "joined": RANDOM.choice(pd.date_range("2020-01-01", periods=48, freq="MS"), N),
+        "year": RANDOM.integers(1990, 2025, N),
+        "age": RANDOM.integers(1, 90, N),
+        "sex": RANDOM.choice(["F", "M"], N),
+        "smoker": RANDOM.choice([True, False], N),
+        "risk": RANDOM.choice(["high", "medium", "low", "unknown"], N),
+        "diagnosis": RANDOM.choice(["diabetes", "hypertension", "asthma"], N),
+    }
+)
+SOME = PEOPLE.sample(60, random_state=1)
+
+
+def compared(output, classed=PEOPLE, *plain):
+    loaded = LoadedColumns()
+    for number, table in enumerate((*plain, classed)):
+        loaded.add(
+            str(number),
+            columns_in_memory(table, unchanging=True),
+            lambda _, is_classed=table is classed: is_classed,
+        )
+    columns = list(loaded.columns.values())
+    sources = [column for column in columns if column.asset == str(len(plain))]
+    return {
+        (match.source.name, match.extent)
+        for match in matches(columns_computed(output), columns, lambda _: sources)
+    }
+
+
+def column(values):
+    return pd.DataFrame({"x": values if isinstance(values, pd.Series) else list(values)})
+
+
+COPIES = {
+    **{
+        f"{name}, filtered": (name, SOME[name])
+        for name in ["email", "name", "token", "phone", "mobile", "zip", "balance", "born", "diagnosis"]
+    },
+    **{
+        f"{name}, in order": (name, PEOPLE[name])
+        for name in ["salary", "joined", "year", "age", "sex", "smoker", "risk"]
+    },
+    "one row": ("email", SOME.email[:1]),
+    "capitals and blanks": ("name", " " + SOME.name.str.upper() + "\t"),
+    "gaps": ("email", [*SOME.email, None, "", "n/a"]),
+    "repeated by a join": ("email", SOME.email.repeat(9)),
+    "categories": ("email", SOME.email.astype("category")),
+    "bytes": ("email", SOME.email.str.encode("utf-8")),
+    "UUIDs as text": ("token", SOME.token.map(str).str.upper()),
+    "numbers as floats": ("phone", [*SOME.phone.astype(float), np.nan]),
+    "numbers as text": ("phone", SOME.phone.astype(float).astype(str)),
+    "decimals": ("balance", [Decimal(f"{value:.2f}") for value in SOME.balance]),
+    "dates": ("born", SOME.born.dt.date),
+    "dates as text": ("born", SOME.born.astype(str)),
+    "lists": ("email", PEOPLE.groupby("sex").email.agg(list).tolist()),
+    "fields": ("email", [{"to": address, "n": 0.5} for address in SOME.email]),
+}
+
+
+@pytest.mark.parametrize("case", COPIES)
+def test_a_copy_is_found(case):
+    source, values = COPIES[case]
+    assert {match for match in compared(column(values)) if match[1] != "doubtful"} == {(source, "all")}
+
+
+OVERLAPS = {
+    "counts": PEOPLE.groupby("age").size().tolist(),
+    "many counts": RANDOM.integers(1, 300, 900),
+    "a flag": PEOPLE.age > 50,
+    "a code": RANDOM.choice(["F", "M"], N),
+    "years": range(1990, 2025),
+    "other ages": RANDOM.permutation(PEOPLE.age),
+    "a level": RANDOM.choice(["high", "medium", "low"], N),
+    "a constant": ["unknown"] * 9,
+    "round amounts": RANDOM.integers(30, 90, N) * 1000,
+    "months": pd.date_range("2020-01-01", periods=48, freq="MS"),
+    "days": pd.date_range("1980-01-01", periods=5000),
+    "largest values": PEOPLE.groupby("risk").balance.max().tolist(),
+    "other addresses": [f"q{i}@mail.example" for i in range(N)],
+    "a namesake": [PEOPLE.name[0], *(f"Doctor {letter}" for letter in "abcdefghijk")],
+    "nothing": [],
+    "no values": [None, None],
+}
+
+
+@pytest.mark.parametrize("case", OVERLAPS)
+def test_an_overlap_is_no_copy(case):
+    assert {extent for _, extent in compared(column(OVERLAPS[case]))} <= {"doubtful"}
+
+
+def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
+    assert compared(column(range(1, N + 1))) == {("id", "doubtful")}
+    assert not compared(column(OVERLAPS["counts"]))
+
+
+@pytest.mark.parametrize("name", ["email", "age", "id"])
+def test_values_that_a_column_without_the_class_has_too_are_no_copy(name):
+    assert not compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name]))
+
+
+def test_a_column_without_the_class_excuses_only_its_own_values():
+    assert compared(column(PEOPLE.email), PEOPLE, column(PEOPLE.email[5:])) == {("email", "all")}
+    staff = column([*OVERLAPS["other addresses"], PEOPLE.email[0]])
+    assert not compared(staff, PEOPLE, staff)
+
+
+@pytest.mark.parametrize(
+    ("source", "remark"),
+    [("email", "P7@mail.example"), ("email", "Write to <p7@mail.example>."), ("mobile", PEOPLE.mobile[3])],
+)
+def test_one_address_among_remarks_is_found_wherever_they_come_from(source, remark):
+    remarks = column([remark, *(f"remark {n}" for n in range(N))])
+    assert compared(remarks) == compared(remarks, PEOPLE, remarks) == {(source, "some")}
+
+
+def test_a_column_can_have_several_sources_or_be_half_a_copy():
+    assert compared(column([*SOME.email, *SOME.mobile])) == {("email", "all"), ("mobile", "all")}
+    assert compared(column([*SOME.name, *(f"Company {n}" for n in range(60))])) == {("name", "some")}
+
+
+KINDS = {
+    "Arrow": pa.table,
+    "polars": pl.from_pandas,
+    "index": lambda frame: frame.set_index("email"),
+    "rows": lambda frame: frame.to_dict("records"),
+    "lists": lambda frame: frame.to_dict("list"),
+    "partitions": lambda frame: {"a": frame[:9], "b": frame[9:]},
+}
+LAZY = {
+    "query": lambda frame: pl.from_pandas(frame).lazy(),
+    "relation": lambda frame: duckdb.connect().from_df(frame),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS | LAZY)
+def test_each_kind_of_table_is_compared_and_no_lazy_input_is_read(kind):
+    table = (KINDS | LAZY)[kind](SOME[["email"]].reset_index(drop=True))
+    assert compared(table) == {("email", "all")}
+    assert compared(column(SOME.email), table) == ({("email", "all")} if kind in KINDS else set())
+
+
+def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
+    with pytest.raises(UnwritableError):
+        compared(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
+
+
+@pytest.mark.parametrize("cells_max", [0, 10**6])
+def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_max, monkeypatch):
+    monkeypatch.setattr(column_copies, "KEPT_CELLS_MAX", cells_max)
+    frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
+    loaded.add("people", columns_in_memory(frame, unchanging=True), {"email", "mobile"}.__contains__)
+    frame.loc[:, "name"] = frame.email
+    frame.loc[:, "email"] = ""
+    loaded.add("next", (), bool)
+    email, name, mobile, _ = columns = list(loaded.columns.values())
+    assert bool(name.unhashed) == bool(cells_max)
+    copies = matches(columns_computed(frame[["name", "twin"]]), columns, lambda _: [email, mobile])
+    assert [(match.column, match.source) for match in copies] == [("name", email)]
+
+
+@seed(1)
+@given(st.lists(st.text("ab@\0 ß.0-", max_size=150) | st.text(max_size=9) | st.none()))
+def test_equal_spellings_and_only_these_have_equal_hashes(values):
+    texts = spelled(pa.chunked_array([values], pa.string()))
+    hashes = hashes_of(texts).tolist()
+    assert hashes == [hashes_of([text])[0] for text in texts.to_pylist()]
+    assert len(set(hashes)) == len(set(texts.to_pylist()))
+    table = column(values)
+    assert len(compared(table, table)) <= 2
+
+
+def test_contact_data_are_told_by_their_form():
+    more = {
+        "account": "DE89 3704 0044 0532 0130 00",
+        "wrong_account": "DE88 3704 0044 0532 0130 00",
+        "landline": "030 1234567",
+        "american": "(212) 555-0187",
+        "day": "01-02-2024",
+        "change": "+1234.56789",
+        "handle": "@ada",
+    }
+    assert contact_columns(PEOPLE.assign(**more).astype(str)) == {
+        "email": "e-mail addresses",
+        "account": "IBANs",
+        **dict.fromkeys(["mobile", "landline", "american"], "telephone numbers"),
+    }

@@ -1,0 +1,315 @@
+"""A copy of a classed column in each kind of step, with real nodes: its class, its fate, and its second intent."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import dagster as dg
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import comity
+import command_line
+from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.node.client import NodeError
+from comity.protocol.editions import Edition
+from scripted import _CODE, NO_NAMES, copy, files, make
+from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, founding_in, officer, on, policy, studies
+
+pytestmark = [
+    pytest.mark.xdist_group("copied_columns"),
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+]
+PEOPLE = pd.DataFrame(
+    {"email": [f"p{n}@mail.example" for n in range(40)], "days": [n % 7 for n in range(40)]}
+)
+WORDS = "`contact` holds the values of `email`"
+CLASSED = {"*/patients": 'health\ncolumn_classes = { identifier = ["email"] }'}
+ENTRIES = {
+    **CLASSED,
+    "*/out/exempt": 'released\ncolumn_classes = { plain = ["contact"] }',
+    "*/out/listed": 'released\ncolumns = { contact = "plain", days = "plain" }',
+    "*/out/other_class": 'released\ncolumns = { contact = "channel", days = "plain" }',
+    "*/out/wildcard": 'released\ncolumn_classes = { identifier = ["*email"] }',
+    "*/out/**": "released",
+    "*/own/**": "internal",
+}
+MASKED = '@mode("restrict") @reason("masked") @obliges("{}")'
+RULES = (
+    NO_NAMES
+    + on("own/by_name", MASKED.format("fixed(columns=email, value=hidden)"))
+    + on("own/by_class", MASKED.format("pseudonym(class=identifier)"))
+    + on("out/approved", DEFERRED, APPROVED)
+)
+
+
+@pytest.fixture(scope="module")
+def running():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], policy(ENTRIES), RULES)
+        yield north
+
+
+@pytest.fixture
+def north(running, tmp_path, monkeypatch):
+    return working_at(running, tmp_path, monkeypatch)
+
+
+def working_at(member, folder, monkeypatch):
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("COMITY_HOME", str(member.home))
+    make("patients", PEOPLE)
+    return member
+
+
+def renamed(table):
+    return table[table.days > 0].rename(columns={"email": "contact"}).reset_index(drop=True)
+
+
+def export(asset, change=renamed, source="patients", **options):
+    with comity.step(inputs=[source], outputs=[asset], **_CODE | options) as step:
+        step.write(getattr(asset, "name", asset), change(step.read(source)))
+    return step
+
+
+def stored(name):
+    return pd.read_parquet(f"data/{name}.parquet")
+
+
+def verified(member, asset, *coalition):
+    member.says("lineage", "export", asset, "--out", "proof.bundle", "--force", *coalition)
+    member.says("coalition", "roots", "--out", "roots.toml", "--force", *coalition)
+    command_line.comity("verify", "proof.bundle", "--roots", "roots.toml")
+
+
+def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
+    step = export("out/a", run="renaming")
+    assert (list(stored("out/a")), step.versions[0].columns_withheld) == (["days"], ("contact",))
+    assert WORDS in caplog.text
+    for question in ("out/a", "out/a.contact", "renaming"):
+        assert WORDS in north.says("why", question).splitlines()[0]
+    assert "is withheld" in north.says("why", "out/a.contact")
+    assert not any(b"@mail.example" in data for data in files(north.home).values())
+    verified(north, "out/a")
+
+
+@pytest.mark.usefixtures("north")
+def test_the_class_follows_the_copy_through_later_steps():
+    export("own/cleaned", lambda table: table.assign(login=table.pop("email").str.upper()))
+    assert list(stored("own/cleaned")) == ["days", "login"]
+    assert copy("own/cleaned", "out/b").versions[0].columns_withheld == ("login",)
+
+
+@pytest.mark.usefixtures("north")
+def test_a_class_that_only_the_outputs_entry_gives_counts():
+    make("own/raw", PEOPLE)
+    assert export("out/wildcard", source="own/raw").versions[0].columns == ("days",)
+    assert export("out/c", source="own/raw").versions[0].columns == ("contact", "days")
+
+
+@pytest.mark.usefixtures("north")
+@pytest.mark.parametrize(("name", "is_kept"), [("exempt", True), ("listed", True), ("other_class", False)])
+def test_only_a_column_that_the_policy_calls_plain_is_exempt(name, is_kept):
+    assert ("contact" in export(f"out/{name}").versions[0].columns) == is_kept
+
+
+def test_a_declared_source_and_an_aggregate_need_one_intent(north, caplog):
+    export(comity.Asset("own/declared", sources={"contact": ["email"]}), run="once")
+    export(
+        "out/counts",
+        lambda table: table.groupby("days", as_index=False).agg(n=("email", "count")),
+        run="once",
+    )
+    assert len(north.comity("why", "once")["intents"]) == 2
+    assert "holds" not in caplog.text
+
+
+def test_a_copy_is_replaced_like_its_source(north):
+    for change in (renamed, lambda table: table.assign(contact=table.email)):
+        export("own/by_name", change)
+        assert set(stored("own/by_name").contact) == {"hidden"}
+    assert "was masked" in north.says("why", "own/by_name.contact")
+    verified(north, "own/by_name")
+    export(
+        comity.Asset("own/by_class", columns=["email", "contact"]),
+        lambda table: table.assign(contact=table.email),
+    )
+    table = stored("own/by_class")
+    assert table.contact.equals(table.email)
+    assert table.contact.str.startswith("p_").all()
+
+
+@pytest.mark.usefixtures("north")
+@pytest.mark.parametrize("columns", [None, ["remark"]])
+def test_addresses_among_remarks_are_refused_each_time_and_keep_their_class_at_home(columns):
+    def remarks(table):
+        return pd.DataFrame({"remark": [table.email[3], *(f"note {n}" for n in range(30))], "days": 1})
+
+    for _ in range(2):
+        with pytest.raises(comity.StepRefused, match="`remark` holds some values of `email`") as refusal:
+            export(comity.Asset("out/remarks", columns=columns and [*columns, "days"]), remarks)
+    assert refusal.value.codes == ["column_copied"]
+    assert not files("data/out")
+    export("own/remarks", remarks)
+    assert copy("own/remarks", "out/d").versions[0].columns == ("days",)
+
+
+@pytest.mark.usefixtures("north")
+def test_each_output_and_place_of_a_block_is_compared():
+    saved = []
+    outputs = [
+        "out/first",
+        comity.Asset("out/saved", load=lambda: saved[-1], save=saved.append),
+        comity.Asset("out/db", store="a.duckdb"),
+    ]
+    with comity.step(inputs=["patients"], outputs=outputs, **_CODE) as step:
+        table = step.read("patients")
+        step.write("out/first", table[["days"]])
+        step.write("out/saved", renamed(table))
+        step.write("out/db", pa.table(renamed(table)).to_reader())
+    assert [(version.columns, version.rows) for version in step.versions] == [
+        (("days",), rows) for rows in (34, 40, 34)
+    ]
+
+
+def test_the_record_names_the_version_that_was_read_although_a_newer_one_has_come(north):
+    read = north.version("patients")["actuation"]
+    export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
+    assert north.version("out/late")["inputs"] == [read]
+
+
+def test_only_the_same_work_can_follow_an_intent(north):
+    form = north.form("out/mine", "patients")
+    first = north.bridge.submit_step(form).intent
+    for other in (replace(form, run="another"), north.form("out/others", "patients", run=form.run)):
+        with pytest.raises(NodeError, match="follows"):
+            north.bridge.submit_step(replace(other, follows=first))
+
+
+def test_a_rerun_continues_the_deferred_second_intent(north):
+    approve, works, errors = officer(north, "home"), [], []
+    for _ in range(3):
+        with pytest.raises(comity.StepDeferred) as deferral:
+            export("out/approved", lambda table: works.append(1) or renamed(table), wait_max_s=0.3)
+        errors.append(deferral.value)
+        if len(errors) != 2:
+            approve(deferral.value.intent)
+    assert errors[0].intent != errors[1].intent == errors[2].intent
+    assert (works, files("data/out")) == ([1], {})
+    assert WORDS in str(errors[1])
+    step = export("out/approved")
+    assert (step.intent, step.versions[0].columns) == (errors[1].intent, ("days",))
+
+
+def test_a_command_is_compared_with_its_input_file(north):
+    Path("copy.sh").write_text('sed 1s/email/contact/ "$COMITY_INPUT_A" > "$COMITY_OUTPUT_B"')
+    Path("rows.txt").write_text(PEOPLE.to_csv(index=False))
+    table = '[{}]\nasset = "{}"\nfile = "{}.csv"\n'.format
+    Path("first.toml").write_text(f'step = "first"\n{table("outputs.a", "patients", "a")}format = "csv"')
+    plan = f'step = "next"\n{table("inputs.a", "patients", "a")}{table("outputs.b", "out/command", "b")}format = "csv"'
+    Path("next.toml").write_text(plan)
+    command_line.comity(
+        "exec",
+        "--home",
+        north.home,
+        "--intent",
+        "first.toml",
+        "--",
+        "sh",
+        "-c",
+        'cp rows.txt "$COMITY_OUTPUT_A"',
+    )
+    command_line.comity("exec", "--home", north.home, "--intent", "next.toml", "--", "sh", "copy.sh")
+    assert list(pd.read_csv("b.csv")) == ["days"]
+    assert WORDS in north.says("why", "out/command")
+    Path("copy.sh").write_text(
+        '(echo contact; seq -f "note %g" 30; echo p1@mail.example) > "$COMITY_OUTPUT_B"'
+    )
+    refusal = command_line.comity(
+        "exec", "--home", north.home, "--intent", "next.toml", "--", "sh", "copy.sh", status=1
+    )
+    assert "holds some values" in refusal.output + refusal.errors
+    assert "not started" not in refusal.output + refusal.errors
+
+
+def materialized(manager, *assets):
+    @dg.asset
+    def patients() -> pd.DataFrame:
+        return PEOPLE
+
+    defs = govern(dg.Definitions([patients, *assets], resources={"io_manager": manager}), **_CODE)
+    return defs.resolve_implicit_global_asset_job_def().execute_in_process()
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
+    schema = dg.TableSchema.from_name_type_dict({"contact": "string", "days": "int"})
+
+    @dg.asset(key=["out", "declared"], metadata={"dagster/column_schema": schema})
+    def declared(patients: pd.DataFrame):
+        return dg.Output(renamed(patients), metadata={"preview": patients.to_csv()})
+
+    @dg.graph_asset(key=["out", "graph"])
+    def graph(patients):
+        return dg.op(name="passed")(lambda table: table)(dg.op(renamed)(patients))
+
+    outs = {name: dg.AssetOut(key=["out", name]) for name in ("parent", "child")}
+    deps = {"parent": {dg.AssetKey("patients")}, "child": {dg.AssetKey(["out", "parent"])}}
+
+    @dg.multi_asset(outs=outs, internal_asset_deps=deps)
+    def both(patients: pd.DataFrame):
+        return patients[["days"]], renamed(patients)
+
+    manager = GovernedFilesIOManager(base="data") if is_own else dg.FilesystemIOManager(base_dir="data")
+    result = materialized(manager, declared, graph, both)
+    for name in ("declared", "graph", "child"):
+        assert list(stored(f"out/{name}") if is_own else pd.read_pickle(f"data/out/{name}")) == ["days"]  # noqa: S301
+    assert "@mail.example" not in str(result.all_events)
+    assert north.version("out/parent")["actuation"] in north.version("out/child")["inputs"]
+    verified(north, "out/child")
+
+
+def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
+    @dg.asset(key=["own", "placed"], metadata={"comity/data": "placed.parquet"})
+    def placed(patients: pd.DataFrame) -> None:
+        renamed(patients).to_parquet("placed.parquet")
+
+    materialized(GovernedFilesIOManager(base="data"), placed)
+    assert "class identifier" in north.says("why", "own/placed.contact")
+
+
+def test_audit_mode_names_unclassed_columns_by_their_values(north):
+    @dg.asset(key=["own", "audit", "dagster"])
+    def audited(patients: pd.DataFrame) -> pd.DataFrame:
+        return patients.assign(line="+49 30 1234567")
+
+    north.comity("observe", "start", "own/audit/**")
+    export("own/audit/script", lambda table: table.assign(x=table.email))
+    materialized(GovernedFilesIOManager(base="data"), audited)
+    assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
+    assert "x (its values look like e-mail addresses)" in north.says("observe", "report")
+    assert list(stored("own/audit/script")) == ["email", "days", "x"]
+    assert not any(b"1234567" in data for name, data in files(north.home).items() if "store" in name)
+
+
+@pytest.mark.parametrize("edition", [Edition.FOURTH, Edition.FIFTH])
+def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
+    edition, tmp_path, monkeypatch, caplog
+):
+    with studies() as here:
+        north, partner = here.member(NORTH), here.member(INSTITUTE)
+        here.found("home", [north], policy({**CLASSED, "*/**": "internal"}))
+        with founding_in(edition):
+            here.found("study", [north, partner], policy({"*/out/**": "released"}), NO_NAMES)
+        working_at(north, tmp_path, monkeypatch)
+        for asset in ("out/open", comity.Asset("out/declared", columns=["contact", "days"])):
+            assert ("contact" in export(asset).versions[0].columns) == (edition is Edition.FOURTH)
+        assert ("comity coalition upgrade --coalition study" in caplog.text) == (edition is Edition.FOURTH)
+        assert WORDS in north.says("why", "out/open")
+        assert not any(b"email" in record.encoded() for record in north.records("study", "intent"))
+        verified(north, "out/open", "--coalition", "study")
+        with pytest.raises(comity.InputMissing, match="new version since"):
+            export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
