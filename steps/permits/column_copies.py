@@ -17,9 +17,10 @@ from typing import Any, Final, Literal
 import numpy as np
 
 from comity.steps.permits import chance
-from comity.steps.tables.arrow import pa, pc, pd, shows_no_value
+from comity.steps.tables.arrow import pa, shows_no_value
 from comity.steps.tables.column_values import (
     Column,
+    has_any,
     hashes_of,
     is_number_or_time,
     leaves_of,
@@ -59,26 +60,40 @@ class InputColumn:
         )
         self._counts = None
 
-    @property
-    def counts(self) -> Any:
-        """The number of rows of each value, by its hash."""
+    def _counted(self) -> tuple[Any, Any]:
+        """The distinct hashes in ascending order, and the number of rows of each."""
         while self.unhashed:
             self.hash_next()
-        if self._counts is None:
-            self._counts = pd.Series(_joined(self.parts)).value_counts(sort=False)
+        self._counts = self._counts or np.unique(_joined(self.parts), return_counts=True)
         return self._counts
 
+    @property
+    def distinct(self) -> int:
+        return len(self._counted()[0])
+
     def has(self, hashes: Any) -> Any:
-        return self.counts.index.get_indexer(hashes) >= 0
+        """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
+        own, _ = self._counted()
+        return (
+            own.take(own.searchsorted(hashes), mode="clip") == hashes
+            if len(own)
+            else np.zeros(len(hashes), bool)
+        )
+
+    def are_rare(self, hashes: Any) -> Any:
+        own, counts = self._counted()
+        return counts[own.searchsorted(hashes)] <= max(2, RARE * counts.sum())
 
     def has_in_order(self, rows: Any) -> bool:
         return self.has(rows[:1]).all() and any(
             np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
         )
 
-    def may_have_words(self) -> bool:
-        leaves = (leaf for column in self.unhashed for leaf in leaves_of(column.read()))
-        return bool(self.parts) or not all(map(is_number_or_time, leaves))
+    def may_have(self, texts: Any) -> bool:
+        """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
+        if self.parts or sum(column.rows for column in self.unhashed) <= CODES_MAX:
+            return True
+        return any(has_any(leaf, texts) for column in self.unhashed for leaf in leaves_of(column.read()))
 
 
 class LoadedColumns:
@@ -108,9 +123,9 @@ class LoadedColumns:
             self._kept_cells -= column.rows
             if loaded.unhashed and loaded.unhashed[0] is column:
                 loaded.hash_next()
-                distinct: Any = pd.Series(loaded.parts.pop()).drop_duplicates()
+                distinct = np.unique(loaded.parts.pop())
                 loaded.parts.append(
-                    _joined([distinct[:CODES_MAX], distinct[distinct.isin(_joined(classed))]])
+                    _joined([distinct[:CODES_MAX], distinct[np.isin(distinct, _joined(classed))]])
                 )
 
 
@@ -141,14 +156,13 @@ class OutputColumn:
                 return
         texts = spelled(cells)
         rows = hashes_of(texts)
-        is_classed = self._classed(rows)
-        if is_classed.any():
+        if self._classed(np.sort(rows)).any():
             self._texts.append(texts)
             self._rows.append(rows)
         else:
             self._other_values += len(np.unique(rows[:CODES_MAX]))
         if not is_number_or_time(cells):
-            addresses = hashes_of(addresses_within(texts))
+            addresses = np.sort(hashes_of(addresses_within(texts)))
             self._in_prose += (source for source in self.sources if source.has(addresses).any())
 
     def _classed(self, hashes: Any) -> Any:
@@ -160,24 +174,29 @@ class OutputColumn:
 
     @cached_property
     def _first_rows(self) -> Any:
-        """The row in which each distinct value is first. Masks and places of values refer to this array."""
-        return np.flatnonzero(~pd.Series(self.rows).duplicated().to_numpy())
+        """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
+        return np.unique(self.rows, return_index=True)[1]
 
     @cached_property
     def distinct(self) -> Any:
         return self.rows[self._first_rows]
 
+    @cached_property
+    def _all_texts(self) -> Any:
+        return pa.concat_arrays(self._texts)
+
     def _values(self, places: Any) -> Any:
-        return pa.chunked_array(self._texts).take(self._first_rows[places])
+        return self._all_texts.take(self._first_rows[places])
 
     def _share(self, mask: Any) -> float:
         return float(mask.sum()) / (len(mask) + self._other_values)
 
     def _sample(self, source: InputColumn, mask: Any) -> dict[str, bool]:
         """Some of the values that the source has, each with whether it is rare there."""
-        places = sample_of(pa.array(np.flatnonzero(mask)), SAMPLE_VALUES).to_numpy()
-        counts = source.counts.loc[self.distinct[places]] <= max(2, RARE * source.counts.sum())
-        return dict(zip(self._values(places).to_pylist(), counts, strict=True))
+        places = _some_places(mask)
+        return dict(
+            zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
+        )
 
     def matches(self, others: Sequence[InputColumn]) -> Iterator[Match]:
         """The sources of the column's values. `others` are the input columns from which it would get no new class."""
@@ -210,8 +229,9 @@ class OutputColumn:
         if self._is_telling(source, sample):
             return "all" if self._unexplained(mask, others).any() else ""
         if source.has_in_order(self.rows) and self._is_telling_order():
-            return "" if any(other.has_in_order(self.rows) for other in others) else "all"
-        if len(sample) < min(chance.MANY, max(3, len(source.counts))):
+            alike = (other for other in others if other.may_have(self._values(slice(1))))
+            return "" if any(other.has_in_order(self.rows) for other in alike) else "all"
+        if len(sample) < min(chance.MANY, max(3, source.distinct)):
             return ""
         return "doubtful" if self._unexplained(mask, others).any() else ""
 
@@ -219,13 +239,13 @@ class OutputColumn:
         if chance.are_telling_texts(sample):
             return True
         return chance.are_sparse(
-            list(sample), len(source.counts), lambda near: source.has(hashes_of(near)).mean()
+            list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
         )
 
     def _is_telling_order(self) -> bool:
         changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
         return chance.is_telling_order(
-            self._values(slice(SAMPLE_VALUES)).to_pylist(), changes, len(self.distinct)
+            self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
         )
 
     def _has_some(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
@@ -233,7 +253,7 @@ class OutputColumn:
         sample = self._sample(source, mask)
         if not chance.are_telling_texts(sample):
             return False
-        if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(None))):
+        if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(SAMPLE_VALUES))):
             # An address among remarks is a leak, also if an input had it there already.
             return True
         left = self._unexplained(mask, others)
@@ -243,22 +263,16 @@ class OutputColumn:
             return True
         # Other people have the same names, and other numbers are equal, now and then.
         is_large = left.sum() >= LARGE_PART * min(
-            len(left) + self._other_values, max(chance.MANY, len(source.counts))
+            len(left) + self._other_values, max(chance.MANY, source.distinct)
         )
         return bool(is_large) and chance.are_telling_texts(sample)
 
     def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
         """Those values of a mask that none of the other columns has."""
-        has_words = pc.all(
-            pc.match_substring_regex(self._values(np.flatnonzero(mask)[:SAMPLE_VALUES]), "[a-z@]{2}")
-        ).as_py()
         left = mask.copy()
         for other in sorted(others, key=lambda other: other.name != self.name):
-            if has_words and not other.may_have_words():
-                continue
-            left &= ~other.has(self.distinct)
-            if not left.any():
-                break
+            if left.any() and other.may_have(self._values(_some_places(left))):
+                left &= ~other.has(self.distinct)
         return left
 
 
@@ -279,6 +293,11 @@ def matches(
         for output in compared.values()
         for match in output.matches([other for other in loaded if other not in output.sources])
     ]
+
+
+def _some_places(mask: Any) -> Any:
+    """Hashes ascend in no order of their values, so the first places are a fair sample."""
+    return np.flatnonzero(mask)[:SAMPLE_VALUES]
 
 
 def _joined(hashes: Sequence[Any]) -> Any:

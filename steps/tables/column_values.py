@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, cast
+from uuid import UUID
 
 import numpy as np
 
@@ -24,6 +25,8 @@ from comity.steps.tables.seen_tables import Seen, array_of, columns_in, is_colum
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
+_HASHED_TOGETHER: Final = 16_384
+"""So many texts stay in the cache of the processor."""
 _WORD: Final = 8
 _SHORT_BYTES: Final = 128
 """Longer texts are hashed one by one, because each word of the longest text costs one pass over an array."""
@@ -55,7 +58,7 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
         )
         for cells in (*map(pd.Series, levels), *(cells for _, cells in frame.items())):
             yield Column(
-                str(cells.name), len(frame), partial(array_of, cells.copy() if unchanging else cells)
+                str(cells.name), len(frame), partial(_of_pandas, cells.copy() if unchanging else cells)
             )
     elif kind == ARROW:
         for place, name in enumerate(value.column_names):
@@ -70,6 +73,14 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
     elif type(value) in (dict, list, tuple) and columns_in(value):
         for part in value if any(map(is_table, value)) else [_frame_of(value)]:
             yield from columns_in_memory(part, unchanging=unchanging)
+
+
+def _of_pandas(cells: Any) -> Any:
+    if cells.dtype == object and any(isinstance(cell, UUID) for cell in cells.head()):
+        # Arrow takes several times as long for these.
+        with contextlib.suppress(AttributeError):
+            return pa.array([cell.bytes for cell in cells.dropna().tolist()], pa.binary(_UUID_BYTES))
+    return array_of(cells)
 
 
 def _in_file(table: ParquetTable, name: str) -> Any:
@@ -154,7 +165,7 @@ def spelled(cells: Any) -> Any:
         texts = pa.array(list(map(repr, cells.drop_null().to_pylist())), pa.large_string())
     if is_number_or_time(cells) or not len(texts):
         return texts
-    if np.frombuffer(texts.buffers()[2] or b"", "int8").min(initial=0) >= 0:
+    if bytes_in(texts).isascii():
         texts = pc.ascii_lower(pc.ascii_trim_whitespace(texts))
     else:
         # Python writes `ß` as `SS` in capitals.
@@ -166,11 +177,23 @@ def spelled(cells: Any) -> Any:
     return texts if pc.all(is_filled).as_py() else texts.filter(is_filled)
 
 
+def bytes_in(texts: Any) -> bytes:
+    """The bytes of all texts of an array. One search in them is much faster than one in each text."""
+    if not len(texts):
+        return b""
+    _, offsets, data = texts.buffers()
+    first, end = np.frombuffer(offsets, "int64")[[texts.offset, texts.offset + len(texts)]]
+    return bytes((data or b"")[int(first) : int(end)])
+
+
 def _as_texts(cells: Any) -> Any:
     """A column whose cast to text spells equal values alike: `3.0` as `3`, and midnight as its date."""
     kind = cells.type
     if pa.types.is_timestamp(kind):
-        moments = cells.cast(pa.timestamp("us"), safe=False).cast(pa.large_string())
+        cells = cells.cast(pa.timestamp("us"), safe=False)
+        if (days := cells.cast(pa.date32())).cast(cells.type).equals(cells):
+            return days
+        moments = cells.cast(pa.large_string())
         return pc.replace_substring(pc.replace_substring(moments, ".000000", ""), " 00:00:00", "")
     if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
         cells = cells.filter(pc.invert(pc.is_nan(cells)))
@@ -178,12 +201,27 @@ def _as_texts(cells: Any) -> Any:
             return cells.cast(pa.int64())
         return cells if pa.types.is_floating(kind) else cells.cast(pa.string()).cast(pa.float64())
     if kind == pa.binary(_UUID_BYTES):
-        digits = np.frombuffer(b"".join(cells.to_numpy()).hex().encode(), "uint8").reshape(
-            -1, 2 * _UUID_BYTES
-        )
-        dashed = np.insert(digits, [8, 12, 16, 20], ord("-"), axis=1)
-        return pa.chunked_array([pa.array(dashed.view("S36").ravel())])
+        digits = b"".join(cells.to_numpy()).hex().encode()
+        rows = np.frombuffer(digits, "uint8").reshape(-1, 2 * _UUID_BYTES)
+        parts = [
+            pa.array(part.copy().view(f"S{part.shape[1]}").ravel())
+            for part in np.hsplit(rows, [8, 12, 16, 20])
+        ]
+        return pa.chunked_array([pc.binary_join_element_wise(*parts, b"-")])
     return cells
+
+
+def has_any(cells: Any, texts: Any) -> bool:
+    """Whether a leaf may have one of some texts of `spelled`. Numbers and moments are compared as they are."""
+    kind = cells.type
+    is_moment = pa.types.is_timestamp(kind) or pa.types.is_date(kind)
+    if is_moment or pa.types.is_integer(kind) or pa.types.is_float64(kind):
+        common = pa.timestamp("us") if is_moment else pa.float64()
+        form = r"^\d{4}-\d\d-\d\d( [\d:.]+)?$" if is_moment else r"^-?\d+(\.\d+)?(e[+-]?\d+)?$"
+        with contextlib.suppress(pa.ArrowException):
+            wanted = texts.filter(pc.match_substring_regex(texts, form)).cast(common)
+            return bool(len(wanted) and pc.any(pc.is_in(cells.cast(common, safe=False), wanted)).as_py())
+    return bool(pc.any(pc.is_in(spelled(cells), texts)).as_py())
 
 
 def sample_of(cells: Any, size: int) -> Any:
@@ -197,16 +235,19 @@ def sample_of(cells: Any, size: int) -> Any:
 def hashes_of(texts: Any | Sequence[str]) -> Any:
     """A hash of 64 bits for each text of `spelled`. It holds only in this process, and hides nothing.
 
-    The hashes of pandas and Python need an object for each text, which takes five times as long.
+    The hashes of pandas and Python would need an object for each text.
     """
     array: Any = pa.array(texts, pa.large_string()) if isinstance(texts, Sequence) else texts
     if not len(array):
         return np.zeros(0, "uint64")
-    _, offsets, data = array.buffers()
-    bounds = np.frombuffer(offsets, "int64")[array.offset :][: len(array) + 1]
-    padded = np.concatenate([np.frombuffer(data, "uint8"), np.zeros(_WORD, "uint8")])
+    if len(array) > _HASHED_TOGETHER:
+        return np.concatenate(
+            [hashes_of(array.slice(at, _HASHED_TOGETHER)) for at in range(0, len(array), _HASHED_TOGETHER)]
+        )
+    bounds = np.frombuffer(array.buffers()[1], "int64")[array.offset :][: len(array) + 1]
+    padded = bytes_in(array) + bytes(_WORD)
     words: Any = np.ndarray(len(padded) - _WORD + 1, "<u8", padded, strides=(1,))
-    sizes = np.diff(bounds)
+    starts, sizes = bounds[:-1] - bounds[0], np.diff(bounds)
     hashes = sizes.astype("uint64") * _MIXER
     long = np.flatnonzero(sizes > _SHORT_BYTES)
     hashes[long] = np.array(list(map(hash, array.take(long).to_pylist())), "int64").view("uint64")
@@ -214,7 +255,7 @@ def hashes_of(texts: Any | Sequence[str]) -> Any:
     shortest = sizes.min()
     for start in range(0, sizes.max(), _WORD):
         rows: Any = slice(None) if start < shortest else np.flatnonzero(sizes > start)
-        word = words[bounds[:-1][rows] + start] & _MASKS[np.minimum(sizes[rows] - start, _WORD)]
+        word = words[starts[rows] + start] & _MASKS[np.minimum(sizes[rows] - start, _WORD)]
         word ^= hashes[rows]
         for _ in range(2):
             word *= _MIXER

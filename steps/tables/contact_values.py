@@ -9,6 +9,7 @@ from typing import Any, Final
 from comity.node.client.column_forms import ContactKind
 from comity.steps.tables.arrow import pc
 from comity.steps.tables.column_values import (
+    bytes_in,
     columns_in_memory,
     is_number_or_time,
     leaves_of,
@@ -19,7 +20,8 @@ from comity.steps.tables.column_values import (
 SAMPLE_CELLS: Final = 1_000
 """Cells of a column by which its kind is told."""
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
-_BETWEEN_ADDRESSES: Final = r'[\s,;:<>()\[\]{}"|]+'
+_SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
+_BETWEEN_ADDRESSES: Final = "[{}]+".format("".join(f"\\x{ord(sign):02x}" for sign in _SEPARATORS))
 _TELEPHONE: Final = re.compile(
     r"\+[1-9](?:[ ()./-]{0,2}\d){7,14}|\(?0\d{1,5}[ )/-]{1,3}\d(?:[ -]?\d){5,10}"
     r"|(?:1[ -])?\(?\d{3}(?:\) ?|[ .-])\d{3}[ .-]\d{4}"
@@ -62,6 +64,9 @@ def contact_columns(value: object) -> dict[str, ContactKind]:
 
 def addresses_within(texts: Any) -> Any:
     """The words with an `@` in texts that have other words, too."""
+    data = bytes_in(texts)
+    if b"@" not in data or not any(sign.encode() in data for sign in _SEPARATORS):
+        return texts[:0]
     marked = texts.filter(pc.match_substring(texts, "@"))
     prose = marked.filter(pc.match_substring_regex(marked, _BETWEEN_ADDRESSES))
     words = pc.split_pattern_regex(prose, _BETWEEN_ADDRESSES).flatten()

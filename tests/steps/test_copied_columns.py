@@ -197,6 +197,7 @@ def test_a_rerun_continues_the_deferred_second_intent(north):
         errors.append(deferral.value)
         if len(errors) != 2:
             approve(deferral.value.intent)
+            assert north.bridge.step(deferral.value.intent, 30).permit
     assert errors[0].intent != errors[1].intent == errors[2].intent
     assert (works, files("data/out")) == ([1], {})
     assert WORDS in str(errors[1])

@@ -128,8 +128,10 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
     assert not compared(column(OVERLAPS["counts"]))
 
 
-@pytest.mark.parametrize("name", ["email", "age", "id"])
-def test_values_that_a_column_without_the_class_has_too_are_no_copy(name):
+@pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
+@pytest.mark.parametrize("short", [0, N])
+def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
+    monkeypatch.setattr(column_copies, "CODES_MAX", short)
     assert not compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name]))
 
 

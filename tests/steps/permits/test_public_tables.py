@@ -1,0 +1,69 @@
+"""No column of TPC-H's or jaffle-shop's tables is taken for a copy by mistake, after joins and aggregations in pandas.
+
+`COMITY_PUBLIC_TABLES` names a folder with `tpch/` (from `tpchgen-cli parquet -s 0.01`), `jaffle/` (from `jafgen 1`),
+and the seeds of dbt-labs/jaffle_shop_duckdb in `classic/`. Every column of customers and suppliers counts as classed.
+"""
+
+import os
+from decimal import Decimal
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from comity.steps.permits.column_copies import LoadedColumns, matches
+from comity.steps.tables.column_values import columns_in_memory
+
+FOLDER = os.environ.get("COMITY_PUBLIC_TABLES", "")
+pytestmark = pytest.mark.skipif(not FOLDER, reason="COMITY_PUBLIC_TABLES names no folder")
+CLASSED = ("customer.", "supplier.", "customers.")
+JOINS = {
+    "tpch": (
+        "lineitem.l_orderkey=orders.o_orderkey orders.o_custkey=customer.c_custkey lineitem.l_partkey=part.p_partkey"
+        " lineitem.l_suppkey=supplier.s_suppkey customer.c_nationkey=nation.n_nationkey"
+        " nation.n_regionkey=region.r_regionkey"
+    ),
+    "jaffle": "items.order_id=orders.id orders.customer=customers.id items.sku=products.sku orders.store_id=stores.id",
+    "classic": "payments.order_id=orders.id orders.user_id=customers.id",
+}
+NAMES = {"tpch": "customer.c_name", "jaffle": "customers.name", "classic": "customers.first_name"}
+
+
+def results(wide):
+    """The joined table, a part of it, and its totals by each column that has groups."""
+    yield wide
+    yield wide.sample(50, random_state=1)
+    numbers = wide.select_dtypes("number")
+    for key in wide.columns[wide.nunique() <= 2_000]:
+        groups = numbers.groupby(wide[key])
+        plain = [name for name in numbers if not name.startswith(CLASSED)]
+        totals = [groups[plain].agg(how).add_prefix(f"{how} ") for how in ("sum", "mean", "max", "nunique")]
+        yield (
+            pd.concat(totals, axis=1)
+            .assign(rows=groups.size(), rank=range(1, groups.ngroups + 1))
+            .reset_index()
+        )
+
+
+@pytest.mark.parametrize("name", JOINS)
+def test_only_true_copies_are_found(name):
+    tables, loaded = {}, LoadedColumns()
+    for file in sorted(Path(FOLDER, name).iterdir()):
+        table = pd.read_csv(file) if file.suffix == ".csv" else pd.read_parquet(file)
+        table = table.astype({column: float for column in table if isinstance(table[column][0], Decimal)})
+        stem = file.stem.removeprefix("raw_")
+        tables[stem] = table.add_prefix(f"{stem}.")
+        loaded.add(stem, columns_in_memory(tables[stem]), lambda column: column.startswith(CLASSED))
+    wide = tables[JOINS[name].partition(".")[0]]
+    for left, right in (join.split("=") for join in JOINS[name].split()):
+        wide = wide.merge(tables[right.partition(".")[0]], left_on=left, right_on=right)
+    columns = list(loaded.columns.values())
+    sources = [column for column in columns if column.name.startswith(CLASSED)]
+    copies = {
+        (match.column, match.source.name)
+        for result in results(wide)
+        for match in matches(columns_in_memory(result), columns, lambda _: sources)
+        if match.extent != "doubtful"
+    }
+    assert (NAMES[name], NAMES[name]) in copies
+    assert not {(column, source) for column, source in copies if column != source}
