@@ -10,10 +10,12 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.project_managers import loaded_by_other_ops
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.gate.engine_outputs import is_in_engine
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
 from comity.steps.course.errors import WriteRefused, refusing
-from comity.steps.engines.table import Table
+from comity.steps.engines.reading import some_rows
+from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import data_at
 from comity.steps.tables.formats import is_table
 
@@ -45,6 +47,9 @@ def compared(
     def describe(value: object) -> object:
         from comity.steps.tables.seen_tables import seen_in
 
+        if is_in_engine(step, context, key, value) and not isinstance(value, Query):
+            with step.tables.opened(context, key) as target:
+                return some_rows(target)
         manager, place = manager_of(context, output.output_name), step.data_place(context, key)
         tables: dict[str | None, object] = {
             None: manager.described(value) if isinstance(manager, BindsContent) else value

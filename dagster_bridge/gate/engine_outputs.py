@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext
 from comity.dagster_bridge.dagster_facts.returned_values import TELLING
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.engine_tables import place_digest
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.managed_output import slots_of
 from comity.node.client import TermForm
+from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.table import Query
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.storage.port import Measured
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.engines.publishing import Published
 
 
 def is_in_engine(step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object) -> bool:
@@ -31,27 +33,41 @@ def is_in_engine(step: GovernedStep, context: StepExecutionContext, key: dg.Asse
     return table is not None and (value is NoValueSentinel or isinstance(value, TELLING) or is_name)
 
 
-def contents_of(
-    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
-) -> tuple[Mapping[str, Measured], Restricted | None]:
-    """Write the table of a query, or look at the table. Returns the content by partition, and what was withheld.
+class TableOutput(EngineOutput):
+    """The table of an asset. The methods raise `StepError` if it may not be recorded."""
 
-    Raises:
-        StepError: the output may not be recorded.
-    """
-    name, restricted = name_in(context, key), None
-    if step.seals(name):
-        text = f"policy seals {name}, and its engine would hold it in clear: return a data frame"
-        raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], step.answer)
-    step.require_own_table(context, key)
-    permitted = [step.begun(step.permitted(name, each)).permitted for each in partitions_of(context, key)]
-    with refusing(WriteRefused, f"{name} is not recorded", step.answer):
-        step.require_same_code()
-        step.checks.require_none_bars(name)
-    if isinstance(value, Query):
-        published = step.tables.publish(context, key, value, permitted, step.answer)
-        found, restricted = published.contents, published.restricted
-    else:
-        found = step.tables.after_work(context, key, cast("Held", step.held(context, key)))
-    step.note_place(context, key, place_digest(next(iter(found.values())).dataset), "its engine")
-    return found, restricted
+    def __init__(
+        self, step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
+    ) -> None:
+        super().__init__(step, slots_of(context, key), output.value)
+        self._step, self._context, self._key, self._output_name = step, context, key, output.output_name
+
+    def apply(self) -> None:
+        step, name = self._step, name_in(self._context, self._key)
+        if step.seals(name):
+            text = f"policy seals {name}, and its engine would hold it in clear: return a data frame"
+            raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], step.answer)
+        step.require_own_table(self._context, self._key)
+        with refusing(WriteRefused, f"{name} is not recorded", step.answer):
+            step.require_same_code()
+            step.checks.require_none_bars(name)
+        super().apply()
+
+    def publish(self) -> Published:
+        return self._step.tables.publish(
+            self._context, self._key, cast("Query", self.value), self.permitted, self._step.answer
+        )
+
+    def look(self) -> Mapping[str, Measured]:
+        held = cast("Held", self._step.held(self._context, self._key))
+        return self._step.tables.after_work(self._context, self._key, held)
+
+    def stored(self) -> Mapping[str, Measured]:
+        step, contents = self._step, super().stored()
+        step.note_place(
+            self._context, self._key, place_digest(next(iter(contents.values())).dataset), "its engine"
+        )
+        for permitted in self.permitted:
+            if contents[permitted.partition].bound_by == "nothing" and not permitted.unbound:
+                step.require_recordable(permitted, self._context, self._output_name)
+        return contents

@@ -57,7 +57,7 @@ from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at
-from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.storage.port import Measured, WrittenFile
 from comity.steps.tables.formats import UnwritableError, is_batch_frame
 
 _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
@@ -249,20 +249,8 @@ class ProjectStores:
             return
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():
-                found, restricted = engine_outputs.contents_of(step, step_context, key, output.value)
-                for partition in (each for each in found if found[each].bound_by == "nothing"):
-                    permitted = step.permitted(name_in(step_context, key), partition)
-                    if not permitted.unbound:
-                        step.require_recordable(permitted, step_context, output.output_name)
-                say_of_partitions(
-                    step_context,
-                    key,
-                    _told(
-                        step,
-                        context,
-                        step.record_kept({Slot(tuple(key.path), p): c for p, c in found.items()}, restricted),
-                    ),
-                )
+                versions = engine_outputs.TableOutput(step, step_context, key, output).write()
+                say_of_partitions(step_context, key, _told(step, context, versions))
         else:
             self._record_kept(step, context, key, output)
 

@@ -50,8 +50,6 @@ class ComparedColumns:
 
     classes: dict[str, list[ComparedClass]] = field(default_factory=dict[str, list[ComparedClass]])
     """By the whole id of an output."""
-    copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
-    """The copies that the intent names already."""
     is_in_inputs: bool = False
     """Whether an input that has a record may have one of these columns."""
 

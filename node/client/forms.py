@@ -348,6 +348,8 @@ class StepAnswer:
     """The whole ids of the inputs of a permitted step that are known to be sealed."""
     salted: list[str] = field(default_factory=list[str])
     """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
+    column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    """The copies of classed columns that the intent names."""
     in_audit_mode: bool = False
     """Whether the step is `ungoverned` because of audit mode."""
 

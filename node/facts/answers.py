@@ -75,7 +75,7 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     """
     pursuit, row = pursuit_of(core, intent), core.store.intent(intent)
     votes, realm = _votes(core, pursuit), pursuit.intent.header.realm
-    ways = decode_state(row.state).ways if row is not None else []
+    state = decode_state(row.state if row is not None else b"")
     common: dict[str, Any] = {
         "intent": intent.hex(),
         "votes": votes,
@@ -83,8 +83,9 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         "way": way_in(realm),
         "apart": realm if is_apart(core, realm) else "",
         "records_unbound": core.holdings.edition is not Edition.FIRST,
-        "ways": ways,
-        "way_reason": reason_of(ways),
+        "ways": state.ways,
+        "column_copies": state.column_copies,
+        "way_reason": reason_of(state.ways),
     }
     led_to = {"refused": "refuse", "expired": "defer", "permitted": ""}
     causes = causes_shown(core, pursuit.causes, led_to.get(pursuit.standing, "" if restrictions else "defer"))

@@ -15,7 +15,7 @@ from comity.attestation.judgement.following import EVERY, Label, naming, plain_k
 from comity.attestation.judgement.lineage import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ComparedClass, ComparedColumns
 from comity.node.core.core import Core
-from comity.node.core.crossed import state_of, together
+from comity.node.core.crossed import together
 from comity.node.facts.answers import pursuit_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
@@ -47,7 +47,7 @@ def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
     is_in_inputs = any(
         _may_have(*table, compared) for table in tables for compared in chain(*classes.values())
     )
-    return ComparedColumns(dict(classes), state_of(*linked[0]).column_copies, is_in_inputs)
+    return ComparedColumns(dict(classes), is_in_inputs)
 
 
 def _may_have(asset: str, columns: Sequence[str], compared: ComparedClass) -> bool:

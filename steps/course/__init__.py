@@ -4,13 +4,15 @@
 2. Verify: `Course.read` hashes an input, and has the node check it before anything is parsed. A sealed input is
    then opened, with a key from its writer (`keys`).
 3. Start: `Course.start` has the node record that the work begins. Only then may the caller's code run.
-4. Restrict: `Course.prepare` takes out of a table what its permit withholds.
-5. Stage: `Course.stage` writes the table where no reader looks, and `Course.read_back` checks what lies there.
-6. Record and promote: `Course.commit` has the node sign the version, and then puts the version in place.
+4. Hand over: `Output.hand_over` compares a result with the loaded inputs (`comparing`), asks again if it has copies of
+   classed columns (`second_intent`), and takes out what the permit withholds.
+5. Check: `Output.check` compares what the store holds with the permit, older rows included, and hashes it.
+6. Record: `Output.record` has the node sign what was seen.
 
-`Course.write` does 4 to 6 at once. A version counts from its record on. If a process ends before the record, the
-version before stays. If it ends after it, the next reader or writer puts the version in place (`Course.settle`).
+Each kind of store implements `Output`. `StagedOutput` writes where no reader looks, and promotes after the record. A
+version counts from its record on: if a process ends after it, the next reader or writer puts the version in place.
+`SavedOutput` and `EngineOutput` cannot stage, so their data are in place before the record.
 
-A store that cannot stage skips 5: its caller stores the table, checks what the store holds, and calls `record_kept`.
-So does adoption, which makes nothing. An agent's inputs may be in several places, so `extracts` searches them itself.
+Adoption makes nothing, and calls `Course.record_kept`. An agent's inputs may be in several places, so `extracts`
+searches them itself.
 """

@@ -52,6 +52,7 @@ class Comparison:
 
     def refresh(self, answer: StepAnswer) -> None:
         """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
+        self.copies = answer.column_copies
         try:
             self._compared = self._client.compared_columns(answer.intent)
         except NotFoundError:
@@ -59,11 +60,6 @@ class Comparison:
             self._compared = ComparedColumns()
         except NodeError as exc:
             raise unanswered(StepRefused, "the classes of the inputs are not known", exc, answer) from exc
-
-    @property
-    def copies(self) -> Sequence[ColumnCopy]:
-        """The copies that the intent names."""
-        return self._compared.copies
 
     @property
     def has_classes(self) -> bool:

@@ -45,7 +45,11 @@ class StepError(ComityError):
         details: Mapping[str, str] | None = None,
         node_error: NodeError | None = None,
     ) -> None:
-        super().__init__(message)
+        # A copy of a column may be the only reason for a restriction that stops the step.
+        copies = (copy.in_words() for copy in (answer.column_copies if answer is not None else ()))
+        super().__init__(
+            message + "".join(f" ({words})" for words in dict.fromkeys(copies) if words not in message)
+        )
         self.causes = list(causes)
         self.answer = answer
         self.is_local = is_local

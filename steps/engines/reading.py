@@ -25,3 +25,18 @@ def loaded_as(target: Target, belongs: Belongs, media_type: str) -> tuple[Measur
             raise FileMissingError(f"{target} does not exist")
         found = content_as(target, belongs, media_type) if media_type else UNBOUND
         return found, engine.loaded(target.rows(belongs))
+
+
+def some_rows(target: Target) -> object:
+    """The rows of a table that a step has written, to be compared with its inputs: a random sample if they are many."""
+    from comity.steps.tables.column_values import ENGINE_ROWS
+
+    engine = target.engine
+    with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
+        if engine.found(target.name) is None:
+            return None
+        if engine.count(target.sql) <= ENGINE_ROWS:
+            return engine.loaded(target.sql)
+        # Engines without an adapter spell this in their own ways.
+        sample = f"(select * from {target.sql} order by random() limit {ENGINE_ROWS})"
+        return engine.loaded(sample) if engine.can_restrict else None

@@ -60,8 +60,8 @@ class Asset:
         classes: an additional class for columns of an output, such as `{"score": "personal"}`. Any word is a class, so
             a misspelled class escapes its rule: check with `comity why ASSET.COLUMN`.
         sources: the input columns from which columns of an output are computed, such as `{"contact": ["email"]}`.
-            Without it, a renamed or computed column loses its class. A rule that replaces a column by its name does
-            not reach such a column, and Comity warns: let the rule name the class.
+            Without it, only a copy keeps its class. A rule that replaces a column by its name does not reach a
+            computed column, and Comity warns: let the rule name the class.
         subject: the column of an output that identifies the person whom a row is about. The search for decisions about
             a data subject uses it, and a list of people for a row filter needs it.
         external_effect: whether writing the output has an effect that nothing can undo, such as sending a message.

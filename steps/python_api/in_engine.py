@@ -7,18 +7,19 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from comity.node.client import NodeError, NotFoundError
+from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.forms import DatasetForm, TableReadForm
 from comity.protocol.spelling import with_article
 from comity.steps.course.course import Course
+from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
-from comity.steps.engines.publishing import publish, require_publishable
-from comity.steps.engines.reading import loaded_as
+from comity.steps.engines.publishing import Published, publish, require_publishable
+from comity.steps.engines.reading import loaded_as, some_rows
 from comity.steps.engines.statements import tables_read
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
@@ -99,31 +100,30 @@ class InEngine(Place):
         self._query = table
 
     def commit(self, course: Course) -> NewVersion | None:
-        asset, restricted = self.asset, None
-        permitted = (
-            course.begun(course.permitted(self.name, asset.partition)).permitted
-            if course.has_permit
-            else None
-        )
+        if course.has_permit:
+            return _TableOutput(course, self, self._query).write()[0]
         if self._query is not None:
-            with opened(self._table, asset.name) as target, ExitStack() as stack:
-                query = self._query
-                if not isinstance(query, Query):
-                    query = stack.enter_context(as_query(query, target))
-                else:
-                    self._require_declared(course, target, query)
-                published = publish(target, query, permitted, self._parts, asset.subject)
-            contents, restricted = published.contents, published.restricted
-        elif permitted is not None:
-            with opened(self._table, asset.name) as target:
-                contents = look_after(
-                    target, permitted, self._parts, asset.subject, self._before, _names(course)
-                )
-        else:
-            contents = {}
-        return (
-            course.record_kept({asset.slot: contents[asset.partition]}, restricted)[0] if contents else None
-        )
+            self.publish(course, None)
+        return None
+
+    def publish(self, course: Course, permitted: PermittedOutput | None) -> Published:
+        with opened(self._table, self.asset.name) as target, ExitStack() as stack:
+            query = self._query
+            if isinstance(query, Query):
+                self._require_declared(course, target, query)
+            else:
+                query = stack.enter_context(as_query(query, target))
+            return publish(target, query, permitted, self._parts, self.asset.subject)
+
+    def look(self, course: Course, permitted: PermittedOutput) -> dict[str, Measured]:
+        with opened(self._table, self.asset.name) as target:
+            return look_after(
+                target, permitted, self._parts, self.asset.subject, self._before, _names(course)
+            )
+
+    def some_rows(self) -> object:
+        with opened(self._table, self.asset.name) as target:
+            return some_rows(target)
 
     def _require_declared(self, course: Course, target: Target, query: Query) -> None:
         """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
@@ -139,6 +139,21 @@ class InEngine(Place):
     def drop(self, course: Course) -> None:
         del course
         self._query = None
+
+
+class _TableOutput(EngineOutput):
+    def __init__(self, course: Course, place: InEngine, query: object) -> None:
+        super().__init__(course, [place.asset.slot], query)
+        self._place = place
+
+    def describe(self, value: object) -> object:
+        return self._place.some_rows() if value is None else value
+
+    def publish(self) -> Published:
+        return self._place.publish(self.course, self.permitted[0])
+
+    def look(self) -> dict[str, Measured]:
+        return self._place.look(self.course, self.permitted[0])
 
 
 def _undeclared(course: Course, dataset: DatasetForm | None) -> list[str]:

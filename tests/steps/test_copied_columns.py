@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import dagster as dg
+import duckdb
 import pandas as pd
 import pyarrow as pa
 import pytest
@@ -173,6 +174,20 @@ def test_each_output_and_place_of_a_block_is_compared():
     assert [(version.columns, version.rows) for version in step.versions] == [
         (("days",), rows) for rows in (34, 40, 34)
     ]
+
+
+@pytest.mark.usefixtures("north")
+@pytest.mark.parametrize("rows_max", [9, 99])
+def test_a_table_that_the_block_has_written_with_a_copy_gets_no_record(rows_max, monkeypatch):
+    monkeypatch.setattr("comity.steps.tables.column_values.ENGINE_ROWS", rows_max)
+    with duckdb.connect("engine.duckdb") as engine:
+        asset = comity.Asset("out/table", table=comity.Table("rows", engine), writes_itself=True)
+        with (
+            pytest.raises(comity.StepRefused, match="contact") as refusal,
+            comity.step(inputs=["patients"], outputs=[asset], **_CODE) as step,
+        ):
+            engine.from_df(renamed(step.read("patients"))).create("rows")
+    assert WORDS in str(refusal.value)
 
 
 def test_the_record_names_the_version_that_was_read_although_a_newer_one_has_come(north):

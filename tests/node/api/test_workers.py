@@ -38,6 +38,7 @@ from comity.node.client import (
     WorkerAccess,
     worker_access,
 )
+from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import FailureForm, InputRead, RefusalForm
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.subject_client import permit_values
@@ -145,6 +146,8 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         "/v1/refusals": lambda its: its.refused(
             RefusalForm("run-1", "plain/b", ["plain/b"], "said by nobody")
         ),
+        "/v1/steps/{intent}/columns": lambda its: its.compared_columns(intent),
+        "/v1/contact-columns": lambda its: its.contact_columns(ContactColumns("plain/b", {})),
         "/v1/failures": lambda its: its.failed(FailureForm(intent, "run-1")),
         "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
         "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),

@@ -1,0 +1,37 @@
+"""An output that stays in an engine: Comity writes the rows of its query, or looks at the table that a step wrote."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from comity.steps.course.output import KeptOutput
+from comity.steps.engines.table import Query
+from comity.steps.storage.port import Measured
+from comity.steps.tables.formats import is_batch_frame
+
+if TYPE_CHECKING:
+    from comity.steps.engines.publishing import Published
+
+
+class EngineOutput(KeptOutput):
+    """Its value is a query or a frame of Spark, unless the step has written the table by itself."""
+
+    _published: Published | None = None
+
+    @abstractmethod
+    def publish(self) -> Published:
+        """Apply the permit, check the rows and hash them, in one transaction of the engine."""
+
+    @abstractmethod
+    def look(self) -> Mapping[str, Measured]:
+        """Check and hash the table that the step has written."""
+
+    def apply(self) -> None:
+        if isinstance(self.value, Query) or is_batch_frame(self.value):
+            self._published = self.publish()
+            self.restricted = self._published.restricted
+
+    def stored(self) -> Mapping[str, Measured]:
+        return self.look() if self._published is None else self._published.contents
