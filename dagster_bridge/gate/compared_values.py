@@ -61,7 +61,7 @@ def compared(
                     tables[partition] = seen_in(data_at(place, partition))
         return tables
 
-    with refusing(WriteRefused, f"{name} is not written", step.answer):
+    with refusing(WriteRefused, f"{name} is not recorded", step.answer):
         value = step.compare(name, output.value, describe)
     step.compared_ahead.add(name)
     if step.answer.intent != intent:

@@ -511,11 +511,14 @@ def _asked(
 @contextlib.contextmanager
 def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[None]:
     """As `refusing`. A version stays recorded if its copy for partners fails."""
-    with refusing(kind, what, course.answer):
-        try:
-            yield
-        except CopyFailedError as exc:
-            raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
+    try:
+        yield
+    except CopyFailedError as exc:
+        raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
+    except Exception:
+        # A second intent may have replaced the answer meanwhile.
+        with refusing(kind, what, course.answer):
+            raise
 
 
 def _with_authority(
