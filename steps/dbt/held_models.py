@@ -137,7 +137,7 @@ class HeldModels:
         if permitted is None:
             return
         if problem := self._problems.get(model.id):
-            raise model.refusal(problem.message)
+            raise model.refusal(f"Comity: {problem.message}")
         if not built:
             return
         # dbt reads a seed only when it loads it.
@@ -222,7 +222,7 @@ class HeldModels:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
             self._write(Built(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
-        return model.refusal(problem.message)
+        return model.refusal(f"Comity: {problem.message}")
 
     def _write(self, built: Built) -> None:
         """Append a whole line at once."""

@@ -221,7 +221,7 @@ def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_ab
 
 @pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
 def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
-    with pytest.raises(DbtRuntimeError, match="column 'id' holds fields of its own"):
+    with pytest.raises(DbtRuntimeError, match="Comity: north/b: column 'id' holds fields of its own"):
         warehouse.build(sql, Settings("view"))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -108,7 +109,8 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
         rows = "select n, [n] as l, {'a b': n} as s, n as e, n as w, n = 'Ada' as f"
         rows += " from unnest(['Ada', 'O''Hara), x']::who[]) t(n)"
         terms = [TermForm("without_flagged", {"column": "f"}), TermForm("fixed", {"column": "e"})]
-        narrow(model := Adapted("duckdb", database).model(rows, indexes="w"), permit_of("t", "nlsef", terms))
+        permit = replace(permit_of("t", "nlsef", terms), all_columns=True)
+        narrow(model := Adapted("duckdb", database).model(rows, indexes="w"), permit)
         assert "Ada" not in str(database.sql(f"describe {model.sql}").fetchall())
         hara = "O'Hara), x"
         assert database.sql(model.sql).fetchall() == [(hara, [hara], {"a b": hara}, None, None, False)]
