@@ -75,6 +75,8 @@ def test_no_query_reads_a_whole_table(path: Path) -> None:
         "SCAN counted",
         # It has at most `OBSERVATIONS_MAX` rows.
         "SCAN observations",
+        # One row for each own slot, read only for a table that a query has not declared.
+        "SCAN datasets",
         # Once an hour, to erase old values. Only their lengths are read.
         "SCAN withheld",
         # `comity withheld` sorts them by the times of their intents.
