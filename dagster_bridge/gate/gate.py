@@ -77,6 +77,7 @@ from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, authority, is_branch_deployment
 from comity.steps.node_access.requester import Requester, TicketFacts, encoded_ticket
+from comity.steps.project_stores.enforceable import NO_ROWS
 from comity.steps.project_stores.kept_content import DataPlace
 
 STEPS_MAX: Final = 1_024
@@ -182,7 +183,7 @@ class Gate:
         )
         if key is None:
             return output
-        if self._entry(context).in_audit_mode and output.value is not None:
+        if self._entry(context).in_audit_mode and not isinstance(output.value, NO_ROWS):
             advise(self.client(), name_in(context, key), lambda: output.value)
         if step is None or not step.has_permit:
             return output

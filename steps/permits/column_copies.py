@@ -52,7 +52,7 @@ class InputColumn:
     parts: list[Any] = field(default_factory=list[Any])
     """The hashes of the rows of each partition."""
     unhashed: deque[Column] = field(default_factory=deque[Column])
-    _counts: Any = None
+    _counts: tuple[Any, Any] | None = None
 
     def hash_next(self) -> None:
         self.parts.append(

@@ -9,17 +9,16 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 from uuid import UUID
 
 import numpy as np
 
-from comity.steps.tables.arrow import is_query, is_reader, pa, pc, pd, shows_no_value
-from comity.steps.tables.batches import source_of
-from comity.steps.tables.data_frames import ARROW, POLARS, kind_of_class
+from comity.steps.tables.arrow import is_query, is_reader, pa, pc, pd, shows_no_value, without_views
+from comity.steps.tables.batches import begun, source_of
+from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
-from comity.steps.tables.pandas_types import decoded
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.seen_tables import Seen, array_of, columns_in, is_columnar
 
@@ -52,7 +51,7 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
     """
     kind = kind_of_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):
-        frame: Any = pd.DataFrame(cast("Any", value))
+        frame: Any = pd.DataFrame(value)
         levels = (
             frame.index.get_level_values(at) for at, name in enumerate(frame.index.names) if name is not None
         )
@@ -67,12 +66,17 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
         yield from (Column(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns())
     elif isinstance(value, ParquetTable):
         yield from (Column(name, len(value), partial(_in_file, value, name)) for name in value.columns)
-    elif isinstance(value, Mapping) and not is_columnar(value):
-        for part in cast("Mapping[object, object]", value).values():
+    elif _has_parts(value):
+        for part in value.values():
             yield from columns_in_memory(part, unchanging=unchanging)
-    elif type(value) in (dict, list, tuple) and columns_in(value):
+    elif value.__class__ in (dict, list, tuple) and columns_in(value):
         for part in value if any(map(is_table, value)) else [_frame_of(value)]:
             yield from columns_in_memory(part, unchanging=unchanging)
+
+
+def _has_parts(value: Any) -> bool:
+    """Whether a value may have a table for each of its keys, such as partitions."""
+    return issubclass(value.__class__, Mapping) and not is_columnar(value)
 
 
 def _of_pandas(cells: Any) -> Any:
@@ -80,7 +84,11 @@ def _of_pandas(cells: Any) -> Any:
         # Arrow takes several times as long for these.
         with contextlib.suppress(AttributeError):
             return pa.array([cell.bytes for cell in cells.dropna().tolist()], pa.binary(_UUID_BYTES))
-    return array_of(cells)
+    try:
+        return array_of(cells)
+    except (TypeError, ValueError):
+        # A store of the project may take cells that Arrow does not, such as sparse ones.
+        return pa.array([str(cell).encode(errors="replace") for cell in cells.dropna()], pa.binary())
 
 
 def _in_file(table: ParquetTable, name: str) -> Any:
@@ -100,11 +108,30 @@ def read_twice(value: Any) -> tuple[object, object]:
     if is_reader(value):
         table = value.read_all()
         return table, table.to_reader()
-    parts = cast("Mapping[object, object]", value) if isinstance(value, Mapping) else dict[object, object]()
-    if not any(map(is_reader, parts.values())):
-        return cast("object", value), cast("object", value)
-    pairs = {name: read_twice(part) for name, part in parts.items()}
+    if is_relation(value):
+        first, rest = begun(_batches(value))
+        if rest is None and first:
+            table = pa.concat_tables(first)
+            return table, in_kind(table, RELATION) if _is_used_up(value) else value
+    if not _has_parts(value) or not any(is_reader(part) or is_relation(part) for part in value.values()):
+        return value, value
+    pairs = {name: read_twice(part) for name, part in value.items()}
     return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
+
+
+def _batches(query: Any) -> Iterator[Any]:
+    if is_relation(query):
+        # `source_of` would refuse types that only the project's own store can keep.
+        return map(pa.table, pa.RecordBatchReader.from_stream(query))
+    source = source_of(query)
+    return source.read(None) if source is not None else iter([query.collect()])
+
+
+def _is_used_up(relation: Any) -> bool:
+    """Whether a relation that has given rows gives no more, because it reads from a reader of Arrow."""
+    with contextlib.suppress(Exception):
+        return not len(relation.limit(1))
+    return True
 
 
 def columns_computed(value: Any) -> Iterator[Column]:
@@ -117,15 +144,15 @@ def columns_computed(value: Any) -> Iterator[Column]:
         yield from columns_in_memory(frame.limit(ENGINE_ROWS).toPandas())
     elif isinstance(value, Seen):
         yield from (column for part in value.parts(value.names) for column in columns_in_memory(part))
-    elif isinstance(value, Mapping) and not is_columnar(value):
-        for part in cast("Mapping[object, object]", value).values():
+    elif _has_parts(value):
+        for part in value.values():
             yield from columns_computed(part)
     elif is_query(value) or is_relation(value):
-        source, rows = source_of(value), 0
-        for batch in source.read(None) if source is not None else [value.collect()]:
+        rows = 0
+        for batch in _batches(value):
             rows += len(batch)
             yield from columns_in_memory(batch)
-        if rows and is_relation(value) and not len(value.limit(1)):
+        if rows and is_relation(value) and _is_used_up(value):
             raise unwritable(
                 "not_a_table", "the relation gives its rows only once: return them as a table of Arrow"
             )
@@ -137,9 +164,14 @@ def columns_computed(value: Any) -> Iterator[Column]:
 
 def leaves_of(cells: Any) -> Iterator[Any]:
     """The arrays of single values in a column: the column itself, or the items and fields that it nests."""
-    cells = decoded(cells if isinstance(cells, pa.ChunkedArray) else pa.chunked_array([cells]))
+    cells = without_views(pa.table({"": cells})).column(0)
     kind = cells.type
-    if isinstance(kind, pa.BaseExtensionType):
+    if pa.types.is_dictionary(kind):
+        # Arrow cannot cast a dictionary of nested values, such as the intervals of `pandas.cut`.
+        yield from leaves_of(
+            pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], kind.value_type)
+        )
+    elif isinstance(kind, pa.BaseExtensionType):
         yield from leaves_of(pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type))
     elif pa.types.is_map(kind):
         yield from leaves_of(cells.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))

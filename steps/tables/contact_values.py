@@ -46,8 +46,11 @@ def contact_kind(text: str) -> ContactKind | None:
 
 def kind_of_most(texts: Any) -> ContactKind | None:
     """The kind that at least half of some texts have."""
-    kinds = Counter(map(contact_kind, sample_of(texts, SAMPLE_CELLS).to_pylist()))
-    return next((kind for kind, count in kinds.items() if kind and 2 * count >= kinds.total()), None)
+    kinds = Counter[ContactKind | None](map(contact_kind, sample_of(texts, SAMPLE_CELLS).to_pylist()))
+    for kind, count in kinds.items():
+        if kind and 2 * count >= kinds.total():
+            return kind
+    return None
 
 
 def contact_columns(value: object) -> dict[str, ContactKind]:

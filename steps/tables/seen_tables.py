@@ -124,6 +124,7 @@ def seen_in(value: Any) -> Seen | None:
 
 
 def array_of(column: Any) -> Any:
+    """A column of pandas in Arrow; as texts if its cells have no common type."""
     try:
         return pa.array(column, from_pandas=True)
     except (pa.ArrowException, OverflowError):

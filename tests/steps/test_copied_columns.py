@@ -17,7 +17,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import NodeError
 from comity.protocol.editions import Edition
 from scripted import _CODE, NO_NAMES, copy, files, make
-from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, founding_in, officer, on, policy, studies
+from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
 
 pytestmark = [
     pytest.mark.xdist_group("copied_columns"),
@@ -295,6 +295,21 @@ def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
 
     materialized(GovernedFilesIOManager(base="data"), placed)
     assert "class identifier" in north.says("why", "own/placed.contact")
+
+
+def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, monkeypatch):
+    rules = NO_NAMES + on("out/sealed", MASKED.format("without_listed(column=days, list=own/list)"))
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], 'sealed = ["health", "released"]\n' + policy(ENTRIES), rules)
+        backup(north)
+        working_at(north, tmp_path, monkeypatch)
+        make(comity.Asset("own/list", subject="days"), pd.DataFrame({"days": [1, 2, 3, 4, 5]}))
+        export("out/sealed", lambda table: here.restart(north) or renamed(table))
+        copy("out/sealed", "own/opened")
+        assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
+        north.says("audit", "--out", "report")
+        command_line.comity("verify", "report", "--roots", "report/roots.toml")
 
 
 def test_audit_mode_names_unclassed_columns_by_their_values(north):

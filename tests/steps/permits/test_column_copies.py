@@ -16,9 +16,16 @@ from hypothesis import strategies as st
 
 from comity.steps.permits import column_copies
 from comity.steps.permits.column_copies import LoadedColumns, matches
-from comity.steps.tables.column_values import columns_computed, columns_in_memory, hashes_of, spelled
+from comity.steps.tables.column_values import (
+    columns_computed,
+    columns_in_memory,
+    hashes_of,
+    read_twice,
+    spelled,
+)
 from comity.steps.tables.contact_values import contact_columns
 from comity.steps.tables.formats import UnwritableError
+from duckdb_tables import EVERY_TYPE
 
 N = 400
 RANDOM = np.random.default_rng(1)
@@ -176,8 +183,46 @@ def test_each_kind_of_table_is_compared_and_no_lazy_input_is_read(kind):
     assert compared(column(SOME.email), table) == ({("email", "all")} if kind in KINDS else set())
 
 
+def test_no_type_of_column_stops_the_comparison():
+    odd = pd.DataFrame(
+        {
+            "sparse": pd.arrays.SparseArray([0, 1]),
+            "complex": [1j, 2j],
+            "mixed": [object(), {1, 2}],
+            "broken": pd.Series(["\ud800", "a"], dtype=object),
+            "huge": [2**70, 1],
+            "half": np.array([0.5, np.nan], "float16"),
+            "endless": [np.inf, 1e300],
+            "range": pd.cut([1, 5], 2),
+            "period": pd.period_range("2024-01", periods=2, freq="M"),
+            "zoned": pd.date_range("2024-01-01", periods=2, tz="Europe/Oslo"),
+            "duration": pd.to_timedelta([1, 2], "D"),
+            "bytes": [b"\xff", b""],
+            "blank": ["", " "],
+            "digits": ["²", "9" * 5000],
+        }
+    )
+    of_polars = pl.DataFrame(
+        {"kind": pl.Series(["a", None], dtype=pl.Categorical), "list": [["a"], []], "no": None}
+    )
+    for table in (
+        odd,
+        odd[:0],
+        pd.concat([odd, odd], axis=1),
+        EVERY_TYPE,
+        EVERY_TYPE[:0],
+        of_polars,
+        pa.table(of_polars),
+    ):
+        assert not compared(table, PEOPLE[["email"]])
+        assert compared(column(SOME.email), PEOPLE, table) == {("email", "all")}
+        assert len(compared(table, table)) <= len(table.columns)
+
+
 def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
-    with pytest.raises(UnwritableError):
+    table, again = read_twice(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
+    assert (len(table), again.fetchall()) == (1, [(1,)])
+    with pytest.raises(UnwritableError, match="only once"):
         compared(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
 
 
