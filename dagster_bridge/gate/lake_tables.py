@@ -41,7 +41,9 @@ def lake_outputs(
     with refusing(WriteRefused, f"the step of {held.permitted.asset} does not begin", course.answer):
         for partition in partitions_in(storing):
             one = replace(held, permitted=course.permitted(held.permitted.asset, partition))
-            found[partition] = LakeOutput(course, one, partial(lake_of, manager, storing, partition))
+            found[partition] = LakeOutput(
+                course, one, partial(lake_of, manager, storing, partition), found.values()
+            )
             found[partition].require_room(mode_of(manager, storing))
     return found
 

@@ -1,11 +1,14 @@
 """Tables of Delta and Iceberg, which the project's own code writes. A record binds the files of a snapshot.
 
 `port.py` is a snapshot with its digest, and `delta.py` and `iceberg.py` read one. `writing.py` checks a table before
-and after a write. Importing one of these modules imports pandas and pyarrow.
+and after a write, and `in_files.py` the values that only its files show. `history.py` removes old snapshots, with
+`delta_history.py` and `iceberg_history.py`, and `searching.py` searches the rest.
+Importing one of these modules imports pandas and pyarrow.
 """
 
 from __future__ import annotations
 
+import copy
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,15 +23,18 @@ def has_library() -> bool:
     return any(name in sys.modules for name in _LIBRARIES)
 
 
-def lake_in(value: Any, where: Where) -> Lake | None:
-    """The newest snapshot of a `DeltaTable` or of a table of pyiceberg; None for any other value."""
+def lake_in(value: Any, where: Where, *, as_loaded: bool = False) -> Lake | None:
+    """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
     libraries = {each.__module__.partition(".")[0] for each in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
         from comity.steps.lakes.delta import delta_at
 
-        return delta_at(value.table_uri, value._storage_options, where)  # noqa: SLF001  # it has no public name
-    if "pyiceberg" in libraries and hasattr(value, "catalog"):
-        from comity.steps.lakes.iceberg import iceberg_in
+        version = value.version() if as_loaded else None
+        return delta_at(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
+    if "pyiceberg" in libraries and hasattr(value, "metadata_location"):
+        from comity.steps.lakes.iceberg import Iceberg, iceberg_in
 
+        if as_loaded:
+            return Iceberg(copy.copy(value), where)
         return iceberg_in(value.catalog, value.name(), where)
     return None

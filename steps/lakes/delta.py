@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import cached_property
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.steps.lakes.port import DataFile, Lake, Where
-from comity.steps.tables.arrow import Table, pa, pc
+from comity.steps.tables.arrow import Table, pa, pc, pq
+
+LOG: Final = "_delta_log"
+_ACTIONS: Final = re.compile(rf"{LOG}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
+_FIRST_NAMES: Final = "_comity/first_names.json"
+_RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")
 
 
 def delta_at(
@@ -21,22 +28,24 @@ def delta_at(
     library: Any = import_module("deltalake")
     if not library.DeltaTable.is_deltatable(uri, options or None):
         return None
-    return _Delta(library.DeltaTable(uri, version, options or None), options or None, where)
+    return Delta(library.DeltaTable(uri, version, options or None), options or None, where)
 
 
-class _Delta(Lake):
+class Delta(Lake):
     format = "delta"
 
     def __init__(self, table: Any, options: Mapping[str, str] | None, where: Where) -> None:
         super().__init__(unquote(table.table_uri), where)
         self._table, self.name = table, f"the Delta table {self.location.removeprefix('file://')}"
         self._options = options
-        self._store = import_module("deltalake.fs").DeltaStorageHandler(table.table_uri, options)
+        self._store = store_of(table, options)
         self.schema = pa.schema(table.schema().to_arrow())
         self.fields = [
             json.dumps([each["name"], each["type"], _physical(each["metadata"])], sort_keys=True)
             for each in json.loads(table.schema().to_json())["fields"]
         ]
+        self._shown = _by_physical_name(table.schema().to_json())
+        self._partitions: dict[str, dict[str, Any]] = {}
         # A partition can only be told apart if the table keeps it in files of its own.
         columns, self._test = table.metadata().partition_columns, pc.scalar(True)
         for name in (name for name in where if name in columns):
@@ -44,7 +53,11 @@ class _Delta(Lake):
         self.files = frozenset(self._listed(columns))
 
     def _listed(self, columns: Sequence[str]) -> Iterator[DataFile]:
-        added = pa.table(self._table.get_add_actions(flatten=True))
+        # The library cannot flatten the list itself if only some files have a deletion vector.
+        added = pa.table(self._table.get_add_actions()).flatten()
+        added = added.rename_columns(
+            [re.sub(r"^partition_values\.", "partition.", name) for name in added.column_names]
+        )
         if not added.num_rows:
             return
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
@@ -54,9 +67,8 @@ class _Delta(Lake):
             name = unquote(each["path"])
             deleted = sorted(vectors.get(name.rpartition("/")[2], ()))
             facts = (*(json.dumps([column, own[column]], default=str) for column in columns), *deleted)
-            yield DataFile(
-                self._file(name, each["size_bytes"]), 0 if deleted else each["num_records"] or 0, facts
-            )
+            self._partitions[name], rows = own, 0 if deleted else each["num_records"] or 0
+            yield DataFile(self._file(name, each["size_bytes"]), rows, facts, hides_rows=bool(deleted))
 
     def _vectors(self) -> dict[str, list[str]]:
         """The hashes of the deletion vectors, by the last part of their data file's name."""
@@ -82,9 +94,50 @@ class _Delta(Lake):
         for name in sorted(wanted):
             yield fragments[name].to_table(schema=self.schema, columns=list(names))
 
+    def rewriting(self, emptied: Sequence[str] = ()) -> str:
+        emptying = f"table.update({dict.fromkeys(map('`{}`'.format, emptied), 'NULL')}); " if emptied else ""
+        return f"{emptying}write_deltalake(table, pyarrow.table(table.scan()), mode='overwrite')"
+
+    def names_of(self, file: str, field: Any) -> tuple[str, Collection[str]]:
+        shown_as, written = self._shown.get(field.name, ""), self._first_names.get(file, {}).get(field.name)
+        if written is not None:
+            return shown_as, [written]
+        return shown_as, [] if _RANDOM_NAME.fullmatch(field.name) else [field.name]
+
+    @cached_property
+    def _first_names(self) -> dict[str, dict[str, str]]:
+        """By file, the names that its columns had when the log first names it. Only mapped columns can be renamed."""
+        by_file, names = dict[str, dict[str, str]](), dict[str, str]()
+        if self._table.metadata().configuration.get("delta.columnMapping.mode", "none") == "none":
+            return by_file
+        with suppress(FileNotFoundError), self._open(_FIRST_NAMES) as opened:
+            by_file.update(json.loads(opened.read()))
+        for _, actions in log_of(self._store):
+            for described in actions["metaData"]:
+                names = _by_physical_name(described["schemaString"])
+            for added in actions["add"]:
+                by_file.setdefault(unquote(added["path"]), names)
+        return by_file
+
+    def note_first_names(self) -> None:
+        """Keep the names of dropped and renamed columns, before the log loses them."""
+        current = {file: names for file, names in self._first_names.items() if file in self._partitions}
+        if current:
+            with self._open(_FIRST_NAMES, to_write=True) as opened:
+                opened.write(
+                    json.dumps(
+                        {file: names for file, names in current.items() if names != self._shown}
+                    ).encode()
+                )
+
+    def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
+        for physical, name in self._shown.items():
+            if name in self._partitions.get(file, ()):
+                yield self.schema.field(name).with_name(physical), self._partitions[file][name]
+
     def earlier(self) -> Iterator[Lake]:
         for version in reversed(range(self._table.version())):
-            yield _Delta(
+            yield Delta(
                 type(self._table)(self._table.table_uri, version, self._options), self._options, self.where
             )
 
@@ -93,6 +146,29 @@ class _Delta(Lake):
             # The library's public stream does not take the buffers that Arrow gives it.
             return closing(self._store._handler.open_output_stream(name))  # noqa: SLF001
         return self._store.open_input_file(name)
+
+
+def store_of(table: Any, options: Mapping[str, str] | None = None) -> Any:
+    """The files of a table, through the table's own connection."""
+    return import_module("deltalake.fs").DeltaStorageHandler.from_table(table._table, options)  # noqa: SLF001
+
+
+def log_of(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
+    """Yield the commits and checkpoints of a table, the oldest first, with their actions on schemas and files."""
+    listed = store.get_file_info_selector(import_module("pyarrow.fs").FileSelector(LOG, recursive=True))
+    for name in sorted(filter(_ACTIONS.fullmatch, (info.path for info in listed))):
+        with store.open_input_file(name) as opened:
+            if name.endswith(".json"):
+                rows = [json.loads(line) for line in opened.read().splitlines() if line.strip()]
+            else:
+                rows = pq.ParquetFile(opened).read().to_pylist()
+        kinds = ("metaData", "add", "remove", "cdc")
+        yield name, {kind: [row[kind] for row in rows if row.get(kind)] for kind in kinds}
+
+
+def _by_physical_name(schema: str) -> dict[str, str]:
+    fields = json.loads(schema)["fields"]
+    return {str(_physical(field["metadata"])[1] or field["name"]): field["name"] for field in fields}
 
 
 def _physical(metadata: Mapping[str, object]) -> list[object]:

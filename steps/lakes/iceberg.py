@@ -7,19 +7,19 @@ from collections.abc import Collection, Iterator, Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.steps.lakes.port import DataFile, File, Lake, Where
+from comity.steps.lakes.port import FIELD_ID, DataFile, File, Lake, Where, id_of
 from comity.steps.tables.arrow import Table, pa
 
 
 def iceberg_in(catalog: Any, name: str | Sequence[str], where: Where) -> Lake | None:
     """The current snapshot of a table; None if there is no table."""
     try:
-        return _Iceberg(catalog.load_table(name), where)
+        return Iceberg(catalog.load_table(name), where)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
         return None
 
 
-class _Iceberg(Lake):
+class Iceberg(Lake):
     format = "iceberg"
 
     def __init__(self, table: Any, where: Where, snapshot: int | None = None) -> None:
@@ -42,6 +42,7 @@ class _Iceberg(Lake):
                 )
         self._tasks = {self._described(task): task for task in scan.plan_files()}
         self.files = frozenset(self._tasks)
+        self._entries = {data.file.name: task.file for data, task in self._tasks.items()}
 
     def _described(self, task: Any) -> DataFile:
         def file(listed: Any) -> File:
@@ -49,7 +50,9 @@ class _Iceberg(Lake):
 
         deletes, values = tuple(sorted(map(file, task.delete_files), key=str)), task.file.partition
         facts = tuple(json.dumps(values[at], default=str) for at in range(len(values)))
-        return DataFile(file(task.file), 0 if deletes else task.file.record_count, facts, deletes)
+        return DataFile(
+            file(task.file), 0 if deletes else task.file.record_count, facts, deletes, bool(deletes)
+        )
 
     def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
         table, every = self._table, import_module("pyiceberg.expressions").AlwaysTrue()
@@ -58,9 +61,36 @@ class _Iceberg(Lake):
         for each in sorted(files, key=lambda each: each.file.name):
             yield scan.to_table([self._tasks[each]]).select(names)
 
+    def rewriting(self, emptied: Sequence[str] = ()) -> str:
+        without = f".drop_columns({list(emptied)})" if emptied else ""
+        return f"table.overwrite(table.scan().to_arrow(){without})"
+
+    def names_of(self, file: str, field: Any) -> tuple[str, Collection[str]]:
+        del file
+        number = id_of(field)
+        if not number:
+            mapping: Any = self._table.name_mapping() or ()
+            number = next((mapped.field_id for mapped in mapping if field.name in mapped.names), 0)
+        # Files spell other characters than letters and digits as `_x2D`.
+        spelled = import_module("pyiceberg.schema").make_compatible_name
+        former = {schema.find_column_name(number) for schema in self._table.metadata.schemas} - {None}
+        written = {name for name in former if spelled(name) == field.name} or {field.name}
+        shown_as = self._table.schema().find_column_name(number)
+        return (shown_as, written) if shown_as else ("", former | written)
+
+    def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
+        if (entry := self._entries.get(file)) is None:
+            return
+        for at, field in enumerate(self._table.specs()[entry.spec_id].fields):
+            if str(field.transform) == "identity":
+                name, value = self._table.schema().find_column_name(field.source_id), entry.partition[at]
+                kind = self.schema.field(name).type if name in self.schema.names else None
+                value = pa.scalar(value, kind)
+                yield pa.field(field.name, value.type, metadata={FIELD_ID: str(field.source_id)}), value
+
     def earlier(self) -> Iterator[Lake]:
         for each in reversed(self._table.history()[:-1]):
-            yield _Iceberg(self._table, self.where, each.snapshot_id)
+            yield Iceberg(self._table, self.where, each.snapshot_id)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         io, path = self._table.io, self._path(name)

@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
+from urllib.parse import unquote
 
 import msgspec
 
 from comity.protocol.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import LAKE_TABLE, Measured
-from comity.steps.tables.arrow import Table, pa, pq
+from comity.steps.tables.arrow import Table, pa, pc, pq
 from comity.steps.tables.open_file import PART_BYTES
 from comity.steps.tables.seen_tables import Seen
 
@@ -27,6 +29,11 @@ Hashes: TypeAlias = dict[str, tuple[str, int]]
 
 _NOTES: Final = "_comity"
 """The folder in a table with the hashes of its files. `VACUUM` leaves folders with an underscore alone."""
+FIELD_ID: Final = b"PARQUET:field_id"
+_DELETE_FILE: Final = 2_147_483_546
+"""The id that Iceberg reserves for the first field of a file with the positions of deleted rows."""
+_NO_VALUE: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
+"""A missing value in the name of a folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +52,30 @@ class DataFile:
         rows: the number of its rows; 0 if they have to be counted.
         facts: the data about its rows that the log holds: partition values, and the hash of a deletion vector.
         deletes: the files that delete some of its rows.
+        hides_rows: whether it keeps rows that are marked as deleted.
     """
 
     file: File
     rows: int
     facts: tuple[str, ...]
     deletes: tuple[File, ...] = ()
+    hides_rows: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FileColumn:
+    """The values of a column in one file, deleted rows included, under one of its names.
+
+    Attributes:
+        origin: an `alias` is a former name, a folder's name or a writer's own column. `unnamed` is dropped, too.
+        shown_as: its name in the table's schema; empty if it has none.
+    """
+
+    name: str
+    origin: Literal["shown", "alias", "dropped", "unnamed"]
+    shown_as: str
+    type: Any
+    read: Callable[[], Any]
 
 
 class Lake(ABC):
@@ -81,6 +106,65 @@ class Lake(ABC):
 
     @abstractmethod
     def _open(self, name: str, *, to_write: bool = False) -> Any: ...
+
+    @abstractmethod
+    def rewriting(self, emptied: Sequence[str] = ()) -> str:
+        """The statement that writes the visible rows into new files, without the values of some columns."""
+
+    @abstractmethod
+    def names_of(self, file: str, field: Any) -> tuple[str, Collection[str]]:
+        """The name that the schema gives to a field of a file, or an empty one, and the names that it had there."""
+
+    @abstractmethod
+    def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
+        """The fields of a file's partition, each with its value."""
+
+    def columns_in(self, file: str) -> Iterator[FileColumn]:
+        """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
+        with self._open(file) as opened:
+            footer = pq.read_metadata(opened)
+        schema, rows = footer.schema.to_arrow_schema(), footer.num_rows
+        fields = [(field, partial(self._cells, file, field.name)) for field in schema]
+        if any(id_of(field) == _DELETE_FILE for field in schema):
+            # A delete file of Iceberg may repeat the rows that it deletes.
+            inner = [field for row in list(schema)[2:] for field in row.type]
+            fields = [(field, partial(self._cells, file, "row", field.name)) for field in inner]
+        fields += [(field, partial(_repeated, value, rows)) for field, value in self._constants(file)]
+        for field, read in fields:
+            shown_as, former = self.names_of(file, field)
+            if shown_as:
+                yield FileColumn(shown_as, "shown", shown_as, field.type, read)
+            elif not former:
+                yield FileColumn(field.name, "unnamed", "", field.type, read)
+            for name in sorted(set(former) - {shown_as}):
+                is_alias = shown_as or name.startswith("_")
+                yield FileColumn(name, "alias" if is_alias else "dropped", shown_as, field.type, read)
+        constant = {field.name for field, _ in self._constants(file)}
+        for folder in file.split("/")[:-1]:
+            name, _, value = map(unquote, folder.partition("="))
+            if value and value not in _NO_VALUE and name not in constant:
+                yield FileColumn(name, "alias", "", pa.string(), partial(_repeated, value, 1))
+
+    def _cells(self, file: str, name: str, inner: str = "") -> Any:
+        with self._open(file) as opened:
+            cells = pq.ParquetFile(opened).read(columns=[name])[name]
+        return pc.struct_field(cells, [inner]) if inner else cells
+
+    def seen_with_deleted_rows(self) -> Seen:
+        """The table as its files have it."""
+
+        def parts(names: Sequence[str]) -> Iterator[Table]:
+            schema = pa.schema(self.schema.field(name).with_nullable(True) for name in names)
+            for file, count in rows.items():
+                shown = {column.shown_as: column for column in self.columns_in(file)}
+                cells = [shown[name].read() if name in shown else pa.nulls(count) for name in names]
+                yield pa.table(cells, list(names)).cast(schema)
+
+        rows: dict[str, int] = {}
+        for data in self.files:
+            with self._open(data.file.name) as opened:
+                rows[data.file.name] = pq.read_metadata(opened).num_rows
+        return Seen(self.schema.names, lambda: sum(rows.values()), parts)
 
     def _path(self, name: str) -> str:
         return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
@@ -171,6 +255,15 @@ class Lake(ABC):
 
     def _note(self) -> str:
         return f"{_NOTES}/{_hashed(str(sorted(self.where.items())))}.json"
+
+
+def id_of(field: Any) -> int:
+    """The id of a field of a Parquet file; 0 if it has none."""
+    return int(field.metadata.get(FIELD_ID, 0)) if field.metadata else 0
+
+
+def _repeated(value: Any, rows: int) -> Any:
+    return pa.chunked_array([pa.repeat(value, rows)])
 
 
 def _hashed(value: Any) -> str:

@@ -1,7 +1,7 @@
 """A write to a lake table: its old rows are checked before the work, and its new files afterwards.
 
 An append neither hashes nor reads old files if the previous record covers exactly these files. The media type of that
-record names the restrictions that its rows have met.
+record names the restrictions that its rows and its files have met.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
@@ -21,7 +21,8 @@ from comity.protocol.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGG
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.lakes.fitting import fitted, misfit
-from comity.steps.lakes.port import DataFile, Hashes, Lake
+from comity.steps.lakes.in_files import beyond_permit
+from comity.steps.lakes.port import DataFile, FileColumn, Hashes, Lake
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.names import allowed_names, any_case, groups_for, named, replaced_names
 from comity.steps.permits.obligations import (
@@ -43,7 +44,7 @@ from comity.steps.storage.port import UNBOUND, Measured, with_older_rows
 from comity.steps.tables.arrow import is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, unwritable
-from comity.steps.tables.seen_tables import seen_in
+from comity.steps.tables.seen_tables import Seen, seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
@@ -73,9 +74,20 @@ class Mode:
 
 
 class LakeOutput:
-    """One partition of an output whose work has begun. The methods raise `UnwritableError`."""
+    """One partition of an output whose work has begun. The methods raise `UnwritableError`.
 
-    def __init__(self, course: Course, held: Held, opened: Callable[[], Lake | None]) -> None:
+    Args:
+        together: the partitions that share one value.
+    """
+
+    def __init__(
+        self,
+        course: Course,
+        held: Held,
+        opened: Callable[[], Lake | None],
+        together: Collection[LakeOutput] = (),
+    ) -> None:
+        self._together = together
         self._course, self._held, self._opened = course, held, opened
         self._mode: Mode | None = None
         self._before: Lake | None = None
@@ -116,6 +128,8 @@ class LakeOutput:
                     f" Update or delete them yourself, or start anew. {mode.rebuild}"
                 )
                 raise unwritable(exc.cause.code, said, **exc.cause.parameters) from None
+            if not is_recorded or self._files_met(lake) not in previous.media_type:
+                self._require_files(lake, lake.files)
             self._old = lake.files
             self._empty = set() if is_met else set(filter(lake.is_empty, lake.schema.names))
 
@@ -164,6 +178,7 @@ class LakeOutput:
             if lake is None:
                 raise FileNotFoundError
             found, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
+            self._require_new_rows(lake, given)
             # A merge writes old rows into new files.
             moved = self._before.rows(gone) if self._before is not None else 0
             has_old = bool(self._old) or (given.is_counted and found.rows > given.rows)
@@ -171,13 +186,15 @@ class LakeOutput:
                 known = replace(given, rows=given.rows + moved, distinct={} if gone else given.distinct)
                 checked = within_permit(found, lake.seen(new), self._held, replace(known, had_data=True))
                 found = replace(checked, rows=found.rows)
-                if gone and self._groups():
+                self._require_files(lake, new if self._has_old_fields(lake) else lake.files)
+                # A merge can take rows out of a group, and so can the bounds of a partition.
+                if self._groups() and (gone or lake.rows(new) < given.rows):
                     # The check has to know if the ids of persons are replaced.
                     codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(self._held.permitted) else ()))
                     terms = [each for each in self._held.permitted.obligations if each.code in codes]
                     self._checked(found, lake, replace(self._held.permitted, obligations=terms))
         lake.note(self._hashes)
-        met = self._met(lake) if found.columns else ""
+        met = self._met(lake) + self._files_met(lake) if found.columns else ""
         older = [name for name in found.columns if has_old and not named(self._empty, name)]
         found = replace(found, media_type=found.media_type + met, older_columns=older)
         return with_older_rows(found, kept=has_old)
@@ -189,17 +206,81 @@ class LakeOutput:
         try:
             self._require_same_keys(previous, must_know=True)
             found = self._checked(found, lake, as_met(permitted) if met == self._met(lake) else permitted)
-            return with_older_rows(replace(found, media_type=found.media_type + met), kept=True)
         except UnwritableError as exc:
             raise unwritable(
                 exc.cause.code, f"{lake.name} has old rows, and {_fact(exc)}. Rebuild the table"
             ) from None
+        with readable():
+            self._require_files(lake, lake.files)
+        return with_older_rows(replace(found, media_type=found.media_type + met), kept=True)
 
-    def _checked(self, found: Measured, lake: Lake, permitted: PermittedOutput | None = None) -> Measured:
+    def _require_new_rows(self, lake: Lake, given: Given) -> None:
+        """Check that the look at the table can have seen some of the step's rows."""
+        if not given.rows or self._has_taken_rows(lake):
+            return
+        if any(other._has_taken_rows(other._opened()) for other in self._together):  # noqa: SLF001
+            return
+        by = f", by {', '.join(map(repr, lake.where))}" if lake.where else ""
+        problem = (
+            f"rows of no partition of this run{by}: {given.rows}. Comity finds none of them in {lake.name}"
+        )
+        raise unwritable("staged_rows_of_another_partition", problem, rows=given.rows)
+
+    def _has_taken_rows(self, lake: Lake | None) -> bool:
+        if lake is None or not lake.files:
+            return False
+        if self._before is None or lake.files - self._before.files:
+            return True
+        # A merge of rows that the table has already writes no file.
+        return not lake.where or bool(self._mode and self._mode.merge_on)
+
+    def _has_old_fields(self, lake: Lake) -> bool:
+        """Whether the write has left the columns of old files under the names by which they were checked."""
+        return self._before is None or set(self._before.fields) <= set(lake.fields)
+
+    def _require_files(self, lake: Lake, files: Collection[DataFile]) -> None:
+        """Check the values that some files keep beside the rows and columns which a reader gets."""
+        if not self._held.is_strict:
+            return
+        checked = {data.file for data in self._old}
+        columns = chain.from_iterable(self._unchecked_columns(lake, data) for data in files)
+        for column, error in beyond_permit(columns, self._held.permitted, self._held.declared):
+            emptied = [column.shown_as] if column.shown_as else []
+            fact = str(error) + "".join(f", now named {name!r}" for name in emptied if name != column.name)
+            raise self._kept_in_files(lake, error, fact, emptied)
+        if any(data.hides_rows for data in files if data.file not in checked):
+            try:
+                self._checked(UNBOUND, lake, seen=lake.seen_with_deleted_rows())
+            except UnwritableError as exc:
+                fact = f"with the rows behind a deletion vector or a delete file, {_fact(exc)}"
+                raise self._kept_in_files(lake, exc, fact, []) from None
+
+    def _unchecked_columns(self, lake: Lake, data: DataFile) -> Iterator[FileColumn]:
+        is_renamed = data in self._old
+        for column in lake.columns_in(data.file.name):
+            if is_renamed or column.origin != "shown" or pa.types.is_nested(column.type):
+                yield column
+        for file in data.deletes:
+            if not file.name.endswith(".puffin"):
+                yield from (replace(column, shown_as="") for column in lake.columns_in(file.name))
+
+    def _kept_in_files(
+        self, lake: Lake, error: UnwritableError, fact: str, emptied: Sequence[str]
+    ) -> UnwritableError:
+        problem = (
+            f"the current files of {lake.name} keep more than the permit allows: {fact} ({self._held.rules()})."
+            f" Comity changes no old files. To purge the values, rewrite the files: {lake.rewriting(emptied)}"
+        )
+        code = "column_not_permitted" if error.cause.code.startswith("staged_") else error.cause.code
+        return unwritable(code, problem, **error.cause.parameters)
+
+    def _checked(
+        self, found: Measured, lake: Lake, permitted: PermittedOutput | None = None, seen: Seen | None = None
+    ) -> Measured:
         """The content with its permitted columns, after a look at all rows."""
         held = replace(self._held, permitted=permitted or self._held.permitted)
         given = Given(names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True)
-        return within_permit(found, lake.seen(lake.files), held, given)
+        return within_permit(found, seen or lake.seen(lake.files), held, given)
 
     def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
         try:
@@ -253,6 +334,13 @@ class LakeOutput:
             for part in (lists[name].key, lists[name].hashes) if name in lists else ():
                 hashing.update(hashlib.sha256(part).digest())
         return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
+
+    def _files_met(self, lake: Lake) -> str:
+        """The same for the files. They can have columns that the schema lacks. Records of earlier releases lack it."""
+        permitted = self._held.permitted
+        terms = [self._met(lake), permitted.columns, permitted.withheld_keys, permitted.all_columns]
+        terms += [sorted(permitted.ended), self._held.is_strict]
+        return f"; files={hashlib.sha256(ascii(terms).encode()).digest()[:_MET_BYTES].hex()}"
 
     def _groups(self) -> list[Any]:
         return [each for each in self._held.permitted.obligations if each.code == MIN_GROUP_ROWS]

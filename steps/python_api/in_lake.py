@@ -24,11 +24,11 @@ _RETYPE: Final = (
 )
 
 
-def snapshot(asset: Asset, loaded: object) -> Lake | None:
+def snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> Lake | None:
     """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
     where = {asset.partition_column: asset.partition} if asset.partition_column and asset.partition else {}
     with readable():
-        return lake_in(loaded, where)
+        return lake_in(loaded, where, as_loaded=as_loaded)
 
 
 def lake_content(lake: Lake, recorded: str, again: Callable[[], Lake | None]) -> tuple[Measured, object]:

@@ -173,10 +173,10 @@ class WithCaller(Unstaged):
 
         def content(partition: str) -> tuple[Measured, object]:
             loaded = self._load()
-            if (lake := snapshot(self.asset, loaded)) is None:
+            if (lake := snapshot(self.asset, loaded, as_loaded=True)) is None:
                 return self._content_of(loaded)
             recorded = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
-            return lake_content(lake, recorded, lambda: snapshot(self.asset, loaded))
+            return lake_content(lake, recorded, lambda: snapshot(self.asset, loaded, as_loaded=True))
 
         return KeptInput(self.name, content, partners=self.is_partners)
 

@@ -39,7 +39,7 @@ def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
         if answer.media_type.startswith(LAKE_TABLE):
             helps += (
                 ". If the table was compacted, run `comity adopt` for the asset. With `comity.step`, append an empty"
-                " table instead"
+                " table instead. If the reader pins an earlier version, load the newest one"
             )
     if helps and not partners:
         first = replace(first, message=f"{first.message or first.code}; {helps}")

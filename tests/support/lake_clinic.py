@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import json
+import string
+import struct
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,15 +15,23 @@ from typing import Any
 
 import deltalake
 import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from pyiceberg import manifest
 from pyiceberg.catalog import load_catalog
 
 import comity
 from studies import Member, on, policy
-from warehouse_clinic import RULES, running_clinic, step
+from warehouse_clinic import CODE, RULES, running_clinic, step
 
 _CLASSES = ", ".join(f'{name} = "plain"' for name in ("id", "ward", "days", "born", "out"))
 POLICY = policy(
-    {"*/withheld/**": f'released\ncolumns = {{ email = "identifier", {_CLASSES} }}', "*/own/**": "internal"},
+    {
+        "*/withheld/**": f'released\ncolumns = {{ email = "identifier", {_CLASSES} }}',
+        "*/own/**": "internal",
+        "*/classed/**": "released",
+    },
+    more='[column_classes.released]\nidentifier = ["*email"]\n',
     purposes=("study", "care"),
 )
 OBLIGED = {
@@ -125,3 +136,106 @@ class Stored:
             self.write(self.table(), "overwrite")
         else:
             self.load().optimize.compact()
+
+    def create(self, table: pa.Table, feature: str) -> None:
+        """The first write. A Delta table gets a feature that Iceberg always has."""
+        values = {"columnMapping.mode": "name"}
+        self.write(table, configuration={f"delta.{feature}": values.get(feature, "true")})
+
+    def last(self, kind: str) -> Any:
+        """The newest action of a kind in Delta's log."""
+        lines = (
+            line
+            for log in sorted(self.path.glob("_delta_log/*.json"))
+            for line in log.read_text().splitlines()
+        )
+        return [action[kind] for action in map(json.loads, lines) if kind in action][-1]
+
+    def commit(self, *actions: Any) -> None:
+        """A commit to a Delta table that only Spark would make."""
+        log = self.path / f"_delta_log/{self.load().version() + 1:020}.json"
+        log.write_text("\n".join(map(json.dumps, actions)))
+
+    def alter(self, column: str, to: str = "", *, anew: bool = False) -> None:
+        """Rename or drop a column, and perhaps add it anew. No file changes."""
+        if self.format == "iceberg":
+            with self.load().update_schema() as change:
+                change.rename_column(column, to) if to else change.delete_column(column)
+            if anew:
+                self.load().update_schema().union_by_name(visits().schema).commit()
+            return
+        described = self.last("metaData")
+        schema = json.loads(described["schemaString"])
+        (field,) = (field for field in schema["fields"] if field["name"] == column)
+        if anew:
+            field["metadata"] = {
+                "delta.columnMapping.id": 99,
+                "delta.columnMapping.physicalName": "col-" + "0" * 36,
+            }
+            described["configuration"]["delta.columnMapping.maxColumnId"] = "99"
+        elif to:
+            field["name"] = to
+        else:
+            schema["fields"].remove(field)
+        self.commit({"metaData": described | {"schemaString": json.dumps(schema)}})
+
+    def hide_first_row(self, email: str = "") -> None:
+        """Delete a row of the newest file without a rewrite. Iceberg's delete file can repeat an address."""
+        if self.format == "delta":
+            added = self.last("add")
+            self.commit(
+                {"remove": {"path": added["path"], "dataChange": True}},
+                {"add": added | {"deletionVector": vector(0)}},
+            )
+            return
+
+        def field(name: str, kind: Any, number: int) -> Any:
+            return pa.field(name, kind, metadata={"PARQUET:field_id": str(number)})
+
+        row = field("row", pa.struct([field("email", pa.string(), 2)]), 2147483544)
+        schema = pa.schema(
+            [field("file_path", pa.string(), 2147483546), field("pos", pa.int64(), 2147483545), row]
+        )
+        path = self.path / "data/deletes.parquet"
+        pq.write_table(
+            pa.table([[f"file://{self.files()[-1]}"], [0], [{"email": email}]], schema=schema), path
+        )
+        deletes = manifest.DataFile.from_args(
+            content=manifest.DataFileContent.POSITION_DELETES,
+            file_path=f"file://{path}",
+            file_format=manifest.FileFormat.PARQUET,
+            partition=manifest.Record(),
+            record_count=1,
+            file_size_in_bytes=path.stat().st_size,
+        )
+        deletes.spec_id = 0
+        with pytest.MonkeyPatch.context() as patched, self.load().transaction() as change:
+            patched.setattr(manifest.ManifestWriterV2, "content", lambda _: manifest.ManifestContent.DELETES)
+            change.update_snapshot().fast_append().append_data_file(deletes).commit()
+
+    def run(self, statement: str) -> None:
+        """Run a statement that Comity has advised."""
+        exec(statement, {"table": self.load(), "pyarrow": pa, "write_deltalake": deltalake.write_deltalake})  # noqa: S102
+
+
+def vector(row):
+    """A deletion vector of one row inside the log: a roaring bitmap in Z85. `deltalake` writes none."""
+    data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
+    digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
+    words = struct.unpack(">9I", data.ljust(36, b"\0"))
+    text = "".join(digits[word // 85**place % 85] for word in words for place in range(4, -1, -1))
+    return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
+
+
+def write(node, stored, table, *, purpose="study", save=None, **options):
+    output = comity.Asset(stored.asset, load=stored.load, save=save or stored.write, **options)
+    with comity.step(outputs=[output], home=node.home, code_root=CODE, purpose=purpose) as step:
+        assert table is not None, "the block has run"
+        step.write(stored.asset, table)
+    return step.versions[0]
+
+
+def read(node, stored, **options):
+    inputs = [comity.Asset(stored.asset, load=stored.load, **options)]
+    with comity.step(inputs=inputs, home=node.home, code_root=CODE, purpose="study") as step:
+        return sorted(step.read(stored.asset)["id"])

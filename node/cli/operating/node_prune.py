@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -30,6 +31,7 @@ ASSETS_SHOWN: Final = 5
     "comity node prune --older-than 365",
     "comity node prune --older-than 365 --yes --json",
     "comity node prune --out-of-date data",
+    "comity node prune --snapshots lake/export --asset partner_export",
 )
 def prune(
     at: Here,
@@ -44,6 +46,17 @@ def prune(
             "Instead, delete what a withdrawal has put out of date in this folder or DuckDB file.",
         ),
     ] = None,
+    snapshots: Annotated[
+        str,
+        option(
+            "TABLE",
+            "Instead, delete the old snapshots of this Delta table (a folder or URL) or Iceberg table.",
+        ),
+    ] = "",
+    asset: Annotated[str, option("ASSET", "With --snapshots: the asset that the table holds.")] = "",
+    catalog: Annotated[
+        str, option("NAME", "With --snapshots: the Iceberg catalog, as pyiceberg's settings name it.")
+    ] = "",
     yes: Annotated[bool, flag("--yes", "Remove the records or files without asking.")] = False,
 ) -> None:
     """Remove the records of old decisions from the store of a stopped node.
@@ -54,10 +67,25 @@ def prune(
     all of it. The node signs a record of the pruning first, which `comity audit` shows.
 
     With --out-of-date the node has to run. No record is removed, and the node signs each deletion for the partners.
+
+    With --snapshots the node has to run, too. The command deletes old snapshots, tags, logs and files in the table's
+    folder, and searches the rest. The exit status is 1 if withheld data stay, or the table differs from its record.
     """
-    if (older_than is None) == (out_of_date is None):
-        raise typer.BadParameter("give either --older-than or --out-of-date")
-    if out_of_date is not None:
+    if [older_than is not None, out_of_date is not None, bool(snapshots)].count(True) != 1:
+        raise typer.BadParameter("give either --older-than or --out-of-date or --snapshots")
+    if snapshots and not asset:
+        raise typer.BadParameter("--snapshots needs --asset, whose permit says which data are withheld")
+    if (asset or catalog) and not snapshots:
+        raise typer.BadParameter("--asset and --catalog need --snapshots")
+    if snapshots:
+        if not all(map(find_spec, ("pandas", "pyarrow", "pyiceberg" if catalog else "deltalake"))):
+            raise ConfigError(
+                f"--snapshots needs the extras `tables` and `{'iceberg' if catalog else 'delta'}`: install them"
+            )
+        from comity.node.cli.operating.old_snapshots import prune_snapshots
+
+        prune_snapshots(at, snapshots, catalog, asset, yes=yes)
+    elif out_of_date is not None:
         from comity.node.cli.operating.old_files import delete_old_files
 
         delete_old_files(at, out_of_date, yes=yes)

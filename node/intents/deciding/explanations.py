@@ -45,6 +45,7 @@ from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.code import needs_told
 from comity.node.facts.evidence import foreseen
+from comity.node.facts.undeclared_columns import with_ended
 from comity.node.intents.deciding.meet import distinct, met_outputs
 from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.column_notes import with_notes
@@ -289,7 +290,7 @@ def _answer(core: Core, case: Case, explanation: Explanation, reachable: frozens
     needs = told(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(
         outcome=outcome,
-        outputs=_permitted(case, judgement),
+        outputs=with_ended(core, _permitted(case, judgement), case.intent.body.classes, {}),
         causes=[*causes, *reach.causes],
         needs=[*needs, *reach.needs],
         lifts=[told(map(need_form, lift)) for lift in explanation.lifts],

@@ -271,6 +271,35 @@ def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkey
     assert "that the permit replaces" in adopt(here, monkeypatch)["left_out"][0]["why"]
 
 
+@by("iceberg")
+def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, monkeypatch):
+    here = project("withheld")
+    here.stored.write(visits(1))
+    here.stored.alter("email")
+    assert "rewrite the files" in here.write(visits(2), "append")
+    assert "rewrite the files" in adopt(here, monkeypatch)["left_out"][0]["why"]
+
+
+@by("iceberg")
+def test_rows_of_another_partition_get_no_record(project):
+    here = project("withheld")
+    here.partition_by("ward", dg.StaticPartitionsDefinition(["A", "B"]))
+    assert "rows of no partition" in here.write(visits(1), "append", partition="B")
+
+
+@by("delta")
+def test_one_partition_of_a_run_may_stay_empty(project):
+    tags = {
+        "dagster/asset_partition_range_start": "1982-03-11",
+        "dagster/asset_partition_range_end": "1982-03-12",
+    }
+    here = project("withheld")
+    here.partition_by("born", dg.DailyPartitionsDefinition(start_date="1982-03-11", end_date="1982-03-14"))
+    assets, resources = [here.asset(visits(2), "append")], {"io_manager": here.manager}
+    govern(dg.Definitions(assets, resources=resources), home=here.node.home, code_root=CODE, purpose="study")
+    assert dg.materialize(assets, resources=resources, tags=tags).success
+
+
 @by("delta", "polars")
 def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkeypatch):
     here = project("own/plain")

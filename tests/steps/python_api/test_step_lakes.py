@@ -2,8 +2,6 @@
 
 import json
 import shutil
-import string
-import struct
 
 import deltalake
 import pyarrow as pa
@@ -12,8 +10,7 @@ import pytest
 import comity
 from comity.node.client import NodeClient
 from comity.steps.lakes import lake_in
-from lake_clinic import Stored, asset_in, running_lake_clinic, visits, withdraw
-from warehouse_clinic import CODE
+from lake_clinic import Stored, asset_in, read, running_lake_clinic, vector, visits, withdraw, write
 
 pytestmark = [
     pytest.mark.slow,
@@ -31,20 +28,6 @@ def node(tmp_path_factory):
 @pytest.fixture(params=["delta", "iceberg"])
 def table_in(request, tmp_path):
     return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
-
-
-def write(node, stored, table, *, purpose="study", save=None, **options):
-    output = comity.Asset(stored.asset, load=stored.load, save=save or stored.write, **options)
-    with comity.step(outputs=[output], home=node.home, code_root=CODE, purpose=purpose) as step:
-        assert table is not None, "the block has run"
-        step.write(stored.asset, table)
-    return step.versions[0]
-
-
-def read(node, stored, **options):
-    inputs = [comity.Asset(stored.asset, load=stored.load, **options)]
-    with comity.step(inputs=inputs, home=node.home, code_root=CODE, purpose="study") as step:
-        return sorted(step.read(stored.asset)["id"])
 
 
 def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatch):
@@ -190,15 +173,6 @@ def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
         assert found.table()["id"].to_pylist() == [2 - row, 3]
         digests.add(found.content().digest)
     assert len(digests) == 2
-
-
-def vector(row):
-    """A deletion vector of one row inside the log: a roaring bitmap in Z85. `deltalake` writes none."""
-    data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
-    digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
-    words = struct.unpack(">9I", data.ljust(36, b"\0"))
-    text = "".join(digits[word // 85**place % 85] for word in words for place in range(4, -1, -1))
-    return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
 
 
 def test_a_column_without_old_values_has_no_class_to_keep(node, table_in, monkeypatch):

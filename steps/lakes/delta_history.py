@@ -1,0 +1,87 @@
+"""The past of a Delta table."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Collection, Iterator
+from importlib import import_module
+from typing import Any, Final
+from urllib.parse import unquote
+
+from comity.protocol.errors import ConfigError
+from comity.steps.lakes.delta import LOG, Delta, log_of, store_of
+from comity.steps.lakes.history import History
+from comity.steps.tables.arrow import pa
+
+_RETENTION: Final = "delta.deletedFileRetentionDuration"
+_VERSIONED: Final = re.compile(rf"{LOG}/(\d{{20}})\.[^/]*")
+
+
+class DeltaHistory(History):
+    """Raises: ConfigError: there is no table."""
+
+    def __init__(self, uri: str) -> None:
+        library, handler = import_module("deltalake"), import_module("deltalake.fs").DeltaStorageHandler
+        if not library.DeltaTable.is_deltatable(uri):
+            raise ConfigError(f"{uri} is not a Delta table. For Iceberg, give NAMESPACE.TABLE and --catalog")
+        self._table = library.DeltaTable(uri)
+        self._store = store_of(self._table)
+        super().__init__(Delta(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store))
+        self._version, has_commits = self._table.version(), False
+        for log, file, _ in _entries(self._store):
+            self.named.add(self.name_of(file))
+            has_commits |= log.endswith(".json")
+        logs = [log for log in map(_VERSIONED.fullmatch, self.modified) if log is not None]
+        has_old_files = bool(self.named - self.needed())
+        # The two commits of the last pruning are no old snapshots.
+        self.snapshots = len({log[1] for log in logs}) - 1 if has_commits or has_old_files else 0
+        if self.snapshots or has_old_files:
+            self.named.update(log[0] for log in logs)
+            self.named.update(name for name in self.modified if name.startswith(f"{LOG}/_sidecars/"))
+        if self._folder is not None:
+            # A table does not know its shallow clones.
+            near = {*self._folder.parent.iterdir(), *(self._folder / name for name in self.apart)}
+            for other in {path.resolve() for path in near if os.access(path / LOG, os.R_OK)} - {self._folder}:
+                for _, file, _ in _entries(handler(str(other))):
+                    self.shared[self.name_of(file if ":/" in file else str(other / file))] = (
+                        f"the table {other}"
+                    )
+
+    def needed(self) -> set[str]:
+        return {self.name_of(data.file.name) for data in self.lake.files | Delta(self._table, None, {}).files}
+
+    def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
+        for log, file, action in _entries(self._store):
+            stats = action.get("stats_parsed") or json.loads(action.get("stats") or "{}")
+            parts = filter(
+                None, (stats.get("minValues"), stats.get("maxValues"), action.get("partitionValues"))
+            )
+            filled = {name for part in parts for name, value in dict(part).items() if value not in (None, "")}
+            known = (self.lake.names_of(file, pa.field(name, pa.null())) for name in filled)
+            yield (
+                log,
+                self.name_of(file),
+                {name for shown_as, former in known for name in ([shown_as] if shown_as else former)},
+            )
+
+    def _expire(self) -> None:
+        self._table.update_incremental()
+        if self._table.version() != self._version:
+            raise self._changed()
+        Delta(self._table, None, {}).note_first_names()
+        retention = self._table.metadata().configuration.get(_RETENTION, "interval 1 week")
+        # A checkpoint would name the removed files, with the values of their partitions.
+        self._table.alter.set_table_properties({_RETENTION: "interval 0 seconds"})
+        try:
+            self._table.create_checkpoint()
+        finally:
+            self._table.alter.set_table_properties({_RETENTION: retention})
+
+
+def _entries(store: Any) -> Iterator[tuple[str, str, Any]]:
+    """Yield each action on a file, after the names of its log file and of that file."""
+    for log, actions in log_of(store):
+        for action in (*actions["add"], *actions["remove"], *actions["cdc"]):
+            yield log, unquote(action["path"]), action

@@ -1,0 +1,179 @@
+"""The past of an Iceberg table."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Iterator
+from importlib import import_module
+from typing import Any
+
+from comity.protocol.errors import ConfigError
+from comity.steps.lakes.history import History
+from comity.steps.lakes.iceberg import Iceberg
+
+
+class IcebergHistory(History):
+    """Raises: ConfigError: there is no such catalog or table, or the table may not be pruned."""
+
+    def __init__(self, catalog: str, name: str) -> None:
+        table = self._table = _loaded(catalog, name)
+        io = import_module("pyiceberg.io.pyarrow").PyArrowFileIO(table.io.properties)
+        scheme, host, path = io.parse_location(table.location())
+        files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
+        super().__init__(Iceberg(table, {}), files)
+        refs = table.metadata.refs
+        self.tags = sorted(tag for tag, ref in refs.items() if ref.snapshot_ref_type == "tag")
+        heads = {ref.snapshot_id for branch, ref in refs.items() if branch not in self.tags}
+        self._expired = {snapshot.snapshot_id for snapshot in table.snapshots()} - heads
+        self._expired -= {snapshot.snapshot_id for snapshot in table.snapshots() if self._is_staged(snapshot)}
+        current = table.current_snapshot()
+        self._dead = {
+            self.name_of(manifest.manifest_path)
+            for manifest in (current.manifests(table.io) if current else ())
+            if not (manifest.has_added_files() or manifest.has_existing_files())
+        }
+        """Manifests of deleted files keep their minima and maxima. The next snapshot drops them."""
+        self._superseded = {*self._dead, self.name_of(current.manifest_list)} if self._dead else set[str]()
+        if self._expired or self.tags or self._dead:
+            self._superseded.add(self.name_of(table.metadata_location))
+        self.snapshots = len(self._expired)
+        for branch in refs.keys() - {"main", *self.tags}:
+            needed = self._files_of(table, [table.snapshot_by_name(branch)])
+            self.shared.update(dict.fromkeys(needed, f"the branch {branch}"))
+        for other in set(_tables_in(table.catalog, ())) - {table.name()}:
+            self._share_with(table.catalog.load_table(other), f"the table {'.'.join(other)}")
+        self._read_earlier_metadata()
+
+    def _is_staged(self, snapshot: Any) -> bool:
+        """Whether a snapshot may still wait for its audit, as in Spark's write-audit-publish."""
+        is_recent = snapshot.timestamp_ms / 1000 > self._abandoned_before
+        return is_recent and bool(snapshot.summary and snapshot.summary.get("wap.id"))
+
+    def _read_earlier_metadata(self) -> None:
+        """It names the files of snapshots that have expired already, and shows other tables in the folder."""
+        table, static = self._table, import_module("pyiceberg.table").StaticTable
+        snapshots = {snapshot.snapshot_id: snapshot for snapshot in table.snapshots()}
+        committed = {
+            self.name_of(table.metadata_location),
+            *(self.name_of(entry.metadata_file) for entry in table.metadata.metadata_log),
+        }
+        versions = {
+            name: static.from_metadata(f"{self.lake.location}/{name}", table.io.properties)
+            for name in self.modified
+            if name.endswith(".metadata.json")
+        }
+        for name, version in sorted(versions.items(), key=lambda pair: -pair[1].metadata.last_updated_ms):
+            is_own = version.metadata.table_uuid == table.metadata.table_uuid
+            if is_own and self.modified[name] < min(
+                self._abandoned_before, table.metadata.last_updated_ms / 1000
+            ):
+                committed.add(name)
+            if name in committed:
+                committed.update(self.name_of(entry.metadata_file) for entry in version.metadata.metadata_log)
+                snapshots |= {snapshot.snapshot_id: snapshot for snapshot in version.snapshots()}
+                self.named.update(self._own_files(version))
+            else:
+                self._share_with(version, f"another table or writer ({name})")
+        self.named.update(self._files_of(table, snapshots.values(), with_deleted=True))
+
+    def _share_with(self, other: Any, user: str) -> None:
+        for name in (*self._own_files(other), *self._files_of(other, other.snapshots())):
+            self.shared.setdefault(name, user)
+
+    def _own_files(self, table: Any) -> list[str]:
+        statistics = (*table.metadata.statistics, *getattr(table.metadata, "partition_statistics", ()))
+        return [
+            self.name_of(table.metadata_location),
+            *(self.name_of(file.statistics_path) for file in statistics),
+        ]
+
+    def _files_of(self, table: Any, snapshots: Iterable[Any], *, with_deleted: bool = False) -> Iterator[str]:
+        manifests: dict[str, Any] = {}
+        for snapshot in snapshots:
+            yield self.name_of(snapshot.manifest_list)
+            with contextlib.suppress(FileNotFoundError):
+                manifests |= {manifest.manifest_path: manifest for manifest in snapshot.manifests(table.io)}
+        for path, manifest in manifests.items():
+            yield self.name_of(path)
+            with contextlib.suppress(FileNotFoundError):
+                for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=not with_deleted):
+                    yield self.name_of(entry.data_file.file_path)
+
+    def needed(self) -> set[str]:
+        staying = (
+            snapshot for snapshot in self._table.snapshots() if snapshot.snapshot_id not in self._expired
+        )
+        return {*self._own_files(self._table), *self._files_of(self._table, staying)} - self._superseded
+
+    def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
+        table = self._table
+        names = {
+            field.field_id: field.name
+            for schema in (*table.metadata.schemas, table.schema())
+            for field in schema.fields
+        }
+        manifests = {
+            manifest.manifest_path: manifest
+            for snapshot in table.snapshots()
+            for manifest in snapshot.manifests(table.io)
+        }
+        for path, manifest in manifests.items():
+            partition = table.specs()[manifest.partition_spec_id].fields
+            for file in (
+                entry.data_file for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=False)
+            ):
+                bounds = filter(None, (file.lower_bounds, file.upper_bounds))
+                filled = {number for bound in bounds for number, value in bound.items() if value}
+                filled.update(
+                    field.source_id for at, field in enumerate(partition) if file.partition[at] is not None
+                )
+                yield (
+                    self.name_of(path),
+                    self.name_of(file.file_path),
+                    {names[number] for number in filled & names.keys()},
+                )
+
+    def _expire(self) -> None:
+        table, updates = self._table, import_module("pyiceberg.table.update")
+        if table.catalog.load_table(table.name()).metadata_location != table.metadata_location:
+            raise self._changed()
+        if not self._superseded:
+            return
+        self._superseded.clear()
+        refs, current = dict(table.metadata.refs), table.current_snapshot()
+        with table.transaction() as change:
+            if self._dead:
+                change.update_snapshot().fast_append().commit()
+                del refs["main"]
+                heads = {ref.snapshot_id for name, ref in refs.items() if name not in self.tags}
+                self._expired |= {current.snapshot_id} - heads
+            removals = [updates.RemoveSnapshotRefUpdate(ref_name=tag) for tag in self.tags]
+            removals.append(updates.RemoveSnapshotsUpdate(snapshot_ids=sorted(self._expired)))
+            unmoved = (
+                updates.AssertRefSnapshotId(ref=name, snapshot_id=ref.snapshot_id)
+                for name, ref in refs.items()
+            )
+            change._apply(tuple(removals), tuple(unmoved))  # noqa: SLF001  # the public ways need a commit each
+
+
+def _loaded(catalog: str, name: str) -> Any:
+    try:
+        table = import_module("pyiceberg.catalog").load_catalog(catalog).load_table(name)
+    except import_module("pyiceberg.exceptions").NoSuchTableError:
+        raise ConfigError(f"the catalog {catalog} has no table {name}. Give NAMESPACE.TABLE") from None
+    except ValueError:
+        variable = f"PYICEBERG_CATALOG__{catalog.upper()}__URI"
+        raise ConfigError(
+            f"pyiceberg cannot open the catalog {catalog}. Describe it in .pyiceberg.yaml, or set {variable}"
+        ) from None
+    if table.properties.get("gc.enabled", "true").lower() != "true":
+        raise ConfigError(
+            f"{name} has gc.enabled=false, so its files may belong to another table. Nothing was deleted"
+        )
+    return table
+
+
+def _tables_in(catalog: Any, parent: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    for namespace in set(catalog.list_namespaces(parent)) - {parent}:
+        yield from catalog.list_tables(namespace)
+        yield from _tables_in(catalog, namespace)

@@ -1,0 +1,150 @@
+"""Searches all files in the folder of a lake table for values that permits do not allow."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from comity.node.client import PermittedOutput
+from comity.protocol.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.steps.lakes.history import History, Progress
+from comity.steps.lakes.in_files import beyond_permit
+from comity.steps.lakes.port import FileColumn
+from comity.steps.permits.names import allowed_names, any_case, changes_of_columns, replaced_names
+from comity.steps.tables.arrow import pa
+
+_WITHOUT_ROWS: Final = re.compile(
+    r"_comity/\w+\.json|_delta_log/(\d{20}\..*|_last_checkpoint)|metadata/(snap-.*|.*\.metadata\.json|version-hint\.text)"
+    r"|(.*/)?(\.[^/]*\.crc|deletion_vector_[^/]*\.bin|_SUCCESS)"
+)
+"""Files with hashes, schemas, names of files and positions of rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A file with withheld data.
+
+    Attributes:
+        columns: empty if the file tells of deleted rows, which a row filter may have to leave out.
+        remedy: for a current file, the statement that rewrites it.
+    """
+
+    file: str
+    columns: list[str]
+    current: bool
+    remedy: str
+
+
+@dataclass
+class Search:
+    """One search. `declared` are columns that the asset is known to have had, and `skipped` files that are to go."""
+
+    history: History
+    permits: Sequence[PermittedOutput]
+    declared: Collection[str]
+    skipped: Collection[str]
+    searched: set[str] = field(default_factory=set[str])
+    _shown: dict[str, bool] = field(default_factory=dict[str, bool])
+
+    def findings(self, progress: Progress) -> list[Finding]:
+        history, findings = self.history, list[Finding]()
+        current = {
+            history.name_of(file.name): file.name
+            for data in history.lake.files
+            for file in (data.file, *data.deletes)
+        }
+        hiding = {data.file.name for data in history.lake.files if data.hides_rows}
+        findings += self._in_logs(current)
+        names = sorted({*current, *self._others()})
+        for done, name in enumerate(names):
+            progress("searching files", done, len(names))
+            try:
+                columns = list(history.lake.columns_in(current.get(name, name)))
+            except (OSError, pa.ArrowException):
+                continue
+            self.searched.add(name)
+            beyond = self._beyond(columns)
+            has_deleted_rows = name not in current or current[name] in hiding
+            if beyond or (has_deleted_rows and self._filters_rows()):
+                remedy = self._rewriting(beyond) if name in current else self._kept_by(name)
+                findings.append(
+                    Finding(name, sorted({column.name for column in beyond}), name in current, remedy)
+                )
+        return findings
+
+    def not_searched(self) -> list[str]:
+        """Links, other tables, and files that are neither Parquet nor a part of the log."""
+        current = {self.history.name_of(data.file.name) for data in self.history.lake.files}
+        return sorted({*current, *self._others(), *self.history.apart} - self.searched)
+
+    def _others(self) -> set[str]:
+        left = set(self.history.modified).difference(self.skipped, self.searched)
+        return {name for name in left if not _WITHOUT_ROWS.fullmatch(name)}
+
+    def _in_logs(self, current: Collection[str]) -> Iterator[Finding]:
+        by_log: dict[str, set[str]] = {}
+        for log, file, filled in self.history.statistics():
+            if log in self.skipped:
+                continue
+            self.searched.add(log)
+            for permitted in self.permits:
+                beyond = set(filled).difference(allowed_names(list(filled), permitted, any_case))
+                # Logs cut long values, so only a current file can show that they were replaced.
+                if file not in current:
+                    beyond.update(filled if self._filters_rows() else replaced_names(filled, permitted))
+                by_log.setdefault(log, set()).update(beyond)
+        for log, beyond in sorted(by_log.items()):
+            if beyond:
+                remedy = (
+                    "It has minima and maxima. They go when you rewrite the table's files, and prune again."
+                )
+                yield Finding(
+                    log,
+                    sorted(beyond),
+                    current=False,
+                    remedy=self._kept_by(log) if log in self.history.shared else remedy,
+                )
+
+    def _filters_rows(self) -> bool:
+        return any(
+            term.code not in REPLACEMENTS for permitted in self.permits for term in permitted.obligations
+        )
+
+    def _rewriting(self, beyond: Sequence[FileColumn]) -> str:
+        """The statement for a current file. It empties a column only if readers get values that are not permitted."""
+        lake, emptied, first = self.history.lake, set[str](), ""
+        for column in (column for column in beyond if column.shown_as):
+            if self._is_flag(column.name):
+                first = "Delete the flagged rows. Then: "
+            elif column.origin == "alias" or self._shows_too_much(column.name):
+                emptied.add(column.shown_as)
+        return first + lake.rewriting(sorted(emptied))
+
+    def _is_flag(self, name: str) -> bool:
+        changes = (change for permitted in self.permits for change in changes_of_columns([name], permitted))
+        return any(change.code == WITHOUT_FLAGGED for change in changes)
+
+    def _shows_too_much(self, name: str) -> bool:
+        if name not in self._shown:
+            parts = (part[name] for part in self.history.lake.parts([name], self.history.lake.files))
+            columns = (FileColumn(name, "shown", name, part.type, part.drop_null) for part in parts)
+            self._shown[name] = any(self._beyond([column]) for column in columns)
+        return self._shown[name]
+
+    def _beyond(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
+        """The columns that break a permit. Only a step gets the entries of lists."""
+        beyond: list[FileColumn] = []
+        for permitted in self.permits:
+            terms = [term for term in permitted.obligations if term.code not in LISTS]
+            beyond += (
+                column
+                for column, _ in beyond_permit(columns, replace(permitted, obligations=terms), self.declared)
+            )
+        return beyond
+
+    def _kept_by(self, name: str) -> str:
+        if name in self.history.shared:
+            return f"It stays as long as {self.history.shared[name]} needs it."
+        return "The table does not read it. Delete it yourself, unless a running writer has made it."

@@ -1,0 +1,350 @@
+"""The values that the files of Delta and Iceberg keep: the check of a step, and `comity node prune --snapshots`."""
+
+import os
+import shutil
+from functools import partial
+
+import deltalake
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pyiceberg.catalog
+import pytest
+from pyiceberg.table import StaticTable
+
+import comity
+from comity.node.cli.terminal.options import Here
+from comity.steps.lakes.delta_history import DeltaHistory
+from comity.steps.lakes.iceberg_history import IcebergHistory
+from comity.steps.lakes.writing import LakeOutput
+from file_contents import holding
+from lake_clinic import Stored, asset_in, read, running_lake_clinic, visits, write
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lakes"),
+    pytest.mark.filterwarnings("ignore::UserWarning:pyiceberg"),
+]
+MARKER = "patient1"
+MAPPING, VECTORS = "columnMapping.mode", "enableDeletionVectors"
+only = partial(pytest.mark.parametrize, "table_in", indirect=True)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+        yield member
+
+
+@pytest.fixture(params=["delta", "iceberg"])
+def table_in(request, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYICEBERG_CATALOG__CLINIC__URI", f"sqlite:///{tmp_path}/catalog.db")
+    monkeypatch.setattr(pyiceberg.catalog, "_ENV_CONFIG", pyiceberg.catalog.Config())
+    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+
+
+def blank(*ids):
+    return visits(*ids).set_column(1, "email", pa.nulls(len(ids), pa.string()))
+
+
+def words(stored):
+    table = (stored.path,) if stored.format == "delta" else (f"lake.{stored.name}", "--catalog", "clinic")
+    return "node", "prune", "--asset", stored.asset, "--snapshots", *table
+
+
+def prune(node, stored, status=0):
+    return node.comity(*words(stored), "--yes", status=status)
+
+
+def refusal(node, stored):
+    with pytest.raises(comity.WriteRefused, match="the current files of") as refused:
+        write(node, stored, None)
+    assert MARKER not in str(refused.value)
+    return str(refused.value)
+
+
+# The check of a step
+
+
+@pytest.mark.parametrize(
+    ("rules", "change"), [("classed", {}), ("withheld", {"anew": True}), ("classed", {"to": "contact"})]
+)
+def test_a_dropped_or_renamed_column_is_refused_until_the_advised_rewrite(node, table_in, rules, change):
+    stored = table_in(rules)
+    stored.create(visits(1), MAPPING)
+    stored.alter("email", **change)
+    assert ["email"] in [
+        finding["columns"] for finding in prune(node, stored, 1)["findings"] if finding["current"]
+    ]
+    problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
+    assert "'email'" in problem
+    stored.run(statement)
+    rows = visits(2).rename_columns({"email": "contact"}) if "to" in change else visits(2)
+    write(node, stored, rows)
+    prune(node, stored)
+    assert (holding(stored.path, MARKER), read(node, stored)) == ([], [1, 2])
+
+
+@pytest.mark.parametrize(("rules", "to"), [("classed", ""), ("withheld", "ward")])
+def test_a_harmless_column_may_be_dropped_or_renamed(node, table_in, rules, to):
+    stored = table_in(rules)
+    stored.create(blank(1).rename_columns({"ward": "care-unit"}), MAPPING)
+    stored.alter("care-unit", to)
+    assert write(node, stored, visits(2) if to else visits(2).drop_columns("ward")).rows == 2
+
+
+def test_a_dropped_column_needs_its_pseudonyms_and_may_have_no_fields(node, table_in):
+    stored = table_in("own/several")
+    stored.create(visits(10, 20).drop_columns("born"), MAPPING)
+    stored.alter("email", anew=True)
+    assert "that the permit replaces" in refusal(node, stored)
+    stored = table_in("classed")
+    stored.create(pa.table({"id": [1], "person": [{"email": MARKER}]}), MAPPING)
+    stored.alter("person")
+    assert "fields of its own" in refusal(node, stored)
+
+
+@pytest.mark.parametrize(("rules", "why"), [("withheld", "'email'"), ("own/flagged", "without_flagged")])
+def test_rows_that_are_only_marked_as_deleted_count(node, table_in, rules, why):
+    stored = table_in(rules)
+    stored.create(pa.concat_tables([visits(1, flagged=1), blank(2)]).combine_chunks(), VECTORS)
+    stored.hide_first_row()
+    problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
+    assert why in problem
+    assert any(finding["remedy"].endswith(statement) for finding in prune(node, stored, 1)["findings"])
+    stored.run(statement)
+    write(node, stored, visits(3, 4))
+    stored.hide_first_row()
+    assert write(node, stored, visits(5)).rows == 3
+
+
+@only(["delta"])
+def test_an_overwrite_by_a_deletion_vector_gets_no_record(node, table_in):
+    stored = table_in("withheld")
+    stored.create(visits(1), VECTORS)
+    with pytest.raises(comity.WriteRefused, match="behind a deletion vector"):
+        write(
+            node,
+            stored,
+            visits(2),
+            write_mode="overwrite",
+            save=lambda rows: (stored.hide_first_row(), stored.write(rows)),
+        )
+
+
+@only(["delta"])
+def test_old_files_are_checked_again_if_the_write_renames_a_column(node, table_in):
+    stored = table_in("classed")
+    stored.create(pa.table({"id": [1], "contact": [MARKER]}), MAPPING)
+    with pytest.raises(comity.WriteRefused, match="'email'"):
+        write(node, stored, visits(), save=lambda _: stored.alter("contact", "email"))
+
+
+@only(["iceberg"])
+def test_delete_files_and_paths_count(node, table_in):
+    stored = table_in("withheld")
+    stored.write(blank(1, 2))
+    stored.hide_first_row(MARKER)
+    assert "'email'" in refusal(node, stored)
+
+    stored = table_in("withheld")
+    stored.write(visits())
+    (folder := stored.path / f"email={MARKER}").mkdir()
+    pq.write_table(blank(1), folder / "rows.parquet")
+    stored.load().add_files([f"file://{folder}/rows.parquet"], check_duplicate_files=False)
+    assert "'email'" in refusal(node, stored)
+    assert [finding["file"] for finding in prune(node, stored, 1)["findings"]] == ["email=*/rows.parquet"]
+
+
+@only(["iceberg"])
+def test_a_record_of_an_earlier_release_does_not_vouch_for_the_files(node, table_in, monkeypatch):
+    stored, listed = table_in("withheld"), table_in("own/hidden")
+    stored.write(visits(1))
+    stored.alter("email")
+    with monkeypatch.context() as earlier:
+        for method in ("_require_files", "_files_met"):
+            earlier.setattr(LakeOutput, method, lambda *_: "")
+        write(node, stored, visits(2))
+        write(node, listed, visits(1))
+    assert "'email'" in refusal(node, stored)
+    assert write(node, listed, visits(3)).rows == 2
+
+
+def test_a_pinned_version_is_read_as_pinned_or_refused(node, table_in):
+    stored = table_in("own/plain")
+    write(node, stored, visits(1))
+    pinned = Stored(stored.format, stored.folder, stored.asset)
+    if stored.format == "delta":
+        pinned.load = partial(deltalake.DeltaTable, stored.path, version=0)
+    else:
+        pinned.load = partial(StaticTable.from_metadata, stored.load().metadata_location)
+    stored.write(visits(2))
+    assert read(node, pinned) == [1]
+    write(node, stored, visits(3))
+    with pytest.raises(comity.ReadRefused, match="pins an earlier version"):
+        read(node, pinned)
+
+
+def test_a_partition_without_any_new_row_gets_no_record(node, table_in):
+    stored = table_in("withheld")
+    options = {"partition_column": "ward", "save": partial(stored.write, partition_by="ward")}
+    for key, rows in (("B", visits(1)), ("A", visits(2, ward="C"))):
+        with pytest.raises(comity.WriteRefused, match="rows of no partition of this run, by 'ward': 1"):
+            write(node, stored, rows, partition=key, **options)
+    assert write(node, stored, visits(), partition="B", **options).rows == 0
+
+
+@only(["delta"])
+def test_a_partition_does_not_cut_a_group(node, table_in):
+    stored = table_in("own/several")
+    stored.write(visits(), partition_by="id")
+    with pytest.raises(comity.WriteRefused, match="min_group_rows"):
+        write(node, stored, visits(1, 2), partition="1", partition_column="id")
+
+
+# The command
+
+
+def test_pruning_leaves_no_old_value_and_the_record_holds(node, table_in):
+    stored = table_in("withheld")
+    stored.create(visits(1), "enableChangeDataFeed")
+    if stored.format == "iceberg":
+        table = stored.load()
+        table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "first").commit()
+    else:
+        stored.load().create_checkpoint()
+    stored.write(blank(2))
+    stored.load().delete("email = 'patient1@mail.example'")
+    write(node, stored, visits(), save=lambda _: None)
+    before = holding(stored.path, MARKER)
+    assert any(name.endswith((".avro", ".json")) for name in before)
+    assert "add --yes" in node.says(*words(stored))
+    assert holding(stored.path, MARKER) == before
+
+    announced, answer = node.comity(*words(stored)), prune(node, stored)
+    assert announced["files"] == answer["files"]
+    assert (answer["removed"], answer["recorded"], answer["findings"], answer["not_searched"]) == (
+        True,
+        True,
+        [],
+        [],
+    )
+    assert answer["tags"] == ["first"] * (stored.format == "iceberg")
+    assert (holding(stored.path, MARKER), read(node, stored)) == ([], [2])
+    assert not prune(node, stored)["removed"]
+    assert write(node, stored, visits(3)).rows == 2
+
+
+@only(["delta"])
+def test_pruning_removes_the_values_of_partitions_and_keeps_the_retention(node, table_in):
+    stored, retention = table_in("withheld"), {"delta.deletedFileRetentionDuration": "interval 9 days"}
+    stored.write(visits(1), partition_by="email", configuration=retention)
+    stored.write(blank(2), "overwrite")
+    assert MARKER not in str(prune(node, stored))
+    assert (holding(stored.path, MARKER), stored.load().metadata().configuration) == ([], retention)
+
+
+def test_current_files_are_named_and_not_rewritten(node, table_in):
+    stored = table_in("classed")
+    stored.write(visits(1))
+    stored.write(blank(2))
+    files = {file: file.read_bytes() for file in stored.files()}
+    findings = prune(node, stored, 1)["findings"]
+    assert sorted(finding["file"] for finding in findings) == holding(stored.path, MARKER)
+    assert files == {file: file.read_bytes() for file in files}
+    (statement,) = (finding["remedy"] for finding in findings if finding["current"])
+    assert statement in node.says(*words(stored), status=1)
+    stored.run(statement)
+    prune(node, stored)
+    assert (holding(stored.path, MARKER), stored.column("id")) == ([], [1, 2])
+
+
+def test_pruning_spares_links_nested_tables_and_uncommitted_files(node, table_in, tmp_path):
+    stored = table_in("withheld")
+    stored.write(visits(1))
+    (first,) = stored.files()
+    stored.write(blank(2), "overwrite")
+    (tmp_path / "outside").mkdir()
+    first.symlink_to(first.rename(tmp_path / "outside/rows.parquet"))
+    (stored.path / "ward=A").symlink_to(tmp_path / "outside")
+    deltalake.write_deltalake(stored.path / "ward=B", visits(1))
+    (stored.path / "backup").mkdir()
+    for name in ("abandoned", "backup/rows"):
+        shutil.copy(first, stored.path / f"{name}.parquet")
+    for file in tmp_path.rglob("*.parquet"):
+        os.utime(file, (0, 0))
+    shutil.copy(first, stored.path / "uncommitted.parquet")
+    answer = prune(node, stored, 1)
+    assert [name for name in answer["files"] if name.endswith(".parquet")] == ["abandoned.parquet"]
+    assert [finding["file"] for finding in answer["findings"]] == [
+        "backup/rows.parquet",
+        "uncommitted.parquet",
+    ]
+    assert (len(answer["not_searched"]), first.exists(), stored.column("id")) == (3, True, [2])
+
+
+def test_pruning_spares_the_files_of_another_table(node, table_in):
+    stored, clone = table_in("withheld"), table_in("own/plain")
+    stored.write(visits(1))
+    clone.write(visits())
+    (file,) = stored.files()
+    if stored.format == "iceberg":
+        clone.load().add_files([str(file)], check_duplicate_files=False)
+    else:
+        clone.commit({"add": stored.last("add") | {"path": f"file:{file}"}})
+    stored.write(blank(2), "overwrite")
+    (finding,) = prune(node, stored, 1)["findings"]
+    assert (clone.name in finding["remedy"], holding(stored.path, MARKER)) == (True, [finding["file"]])
+
+
+@only(["iceberg"])
+def test_pruning_spares_a_branch_and_finds_snapshots_that_have_expired(node, table_in):
+    stored = table_in("withheld")
+    stored.write(visits(1))
+    first = stored.load().current_snapshot().snapshot_id
+    stored.load().manage_snapshots().create_branch(first, "audit").commit()
+    stored.write(blank(2), "overwrite")
+    assert "the branch audit" in node.says(*words(stored), "--yes", status=1)
+    assert stored.load().scan(snapshot_id=first).to_arrow()["id"].to_pylist() == [1]
+    stored.load().manage_snapshots().remove_branch("audit").commit()
+    stored.load().maintenance.expire_snapshots().by_id(first).commit()
+    prune(node, stored)
+    assert holding(stored.path, MARKER) == []
+
+
+def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(node, table_in):
+    stored = table_in("withheld")
+    write(node, stored, visits(1))
+    is_delta = stored.format == "delta"
+    history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
+    stored.write(stored.table(), "overwrite")
+    with pytest.raises(comity.ConfigError, match="has changed meanwhile"):
+        history.remove(print)
+    assert "not the recorded version" in node.says(*words(stored), "--yes", status=1)
+    assert len(stored.files()) == 2
+
+
+@only(["delta"])
+def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in, monkeypatch):
+    stored = table_in("classed")
+    stored.write(blank(1))
+    shutil.copy(stored.files()[0], stored.path / "copy.parquet")
+    write(
+        node,
+        stored,
+        visits(2),
+        write_mode="overwrite",
+        save=partial(stored.write, mode="overwrite"),
+        classes={"ward": "identifier"},
+    )
+    monkeypatch.setattr(Here, "can_ask", True)
+    assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.files())) == (True, 3)
+    assert [finding["columns"] for finding in prune(node, stored, 1)["findings"]] == [["ward"]]
+
+
+def test_wrong_names_are_explained(node, table_in):
+    stored = table_in("withheld")
+    assert "NAMESPACE.TABLE" in node.says(*words(stored), status=2)
+    assert not stored.path.exists()
+    assert ".pyiceberg.yaml" in node.says(*words(stored), "--catalog", "other", status=2)
+    assert "no policy permits it" in node.says(*words(stored), "--asset", "unknown", status=2)
+    assert "needs --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
