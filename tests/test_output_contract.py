@@ -1,0 +1,370 @@
+"""The same awkward tables go through every kind of step and store, under the rules of a real node.
+
+Each way has to leave the same values with the same classes, or give the same refusal.
+`tests/steps/permits/test_every_caller.py` has more tables, for the parts that need no node.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import pyarrow as pa
+import pytest
+from dagster_deltalake import DeltaLakePyarrowIOManager, LocalConfig
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+
+import comity
+import dbt_locations
+from agents import agent, serving
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.node.client import NotFoundError
+from dagster_runs import failure
+from exec_runs import Bench
+from file_contents import text_of
+from following.stores import rows_at
+from lake_clinic import Stored
+from studies import on, policy, studies
+from warehouse_clinic import CODE, RULES, materialize, step
+from warehouses import warehouse_of
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dbt"),
+    pytest.mark.filterwarnings(
+        "ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning", "ignore::UserWarning:pyiceberg"
+    ),
+]
+SECRET = "secretzq"
+NESTED, OLDER = "holds fields of its own", "older values"
+REFUSALS = {
+    NESTED: NESTED,
+    "no such column": "no such column",
+    "none of the columns": "allows none of the|no column or item of the request is left",
+    "small groups": "leaves out, by min_group_rows",
+    OLDER: r"values in (the column )?'email'|not permitted: 'email'",
+}
+"""Each refusal, with its sentence."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """A table in SQL, the obligations of its output, and the permitted rows or the refusal. Addresses are withheld.
+
+    Attributes:
+        older: the query of the rows that the store keeps.
+    """
+
+    columns: str
+    values: str
+    permitted: list[dict] | str
+    obligations: str = ""
+    classes: dict[str, list[str]] = field(default_factory=dict)
+    where: str = "true"
+    older: str = ""
+
+    @property
+    def sql(self):
+        return (
+            f"select {self.columns} from (values {self.values}) as given ({self.columns}) where {self.where}"
+        )
+
+
+CASES = {
+    "awkward": Case(
+        '"select", "Work_EMAIL", "Größe", "Ward", "OUT", days, note',
+        f"(1, '{SECRET}', 'it''s', 'A', false, 17, '{SECRET}1'), (2, null, null, 'A', false, null, '{SECRET}2'),"
+        f" (3, '{SECRET}', '{SECRET}3', 'B', false, 3, null), (4, '{SECRET}', '{SECRET}4', 'B', true, 4, null)",
+        [
+            {"select": 1, "Größe": "it's", "Ward": "A", "OUT": False, "days": 10, "note": "x"},
+            {"select": 2, "Ward": "A", "OUT": False, "note": "x"},
+        ],
+        "without_flagged(column=out); min_group_rows(column=ward, rows=2);"
+        " coarser(columns=days, step=10); fixed(columns=note, value=x)",
+        {"Ward": ["place"]},
+    ),
+    "older": Case("id, email", f"(1, '{SECRET}')", OLDER, older="select 0 id, 'old@mail.example' email"),
+    "struct": Case("id, email, person", f"(1, 'a', row(1, '{SECRET}')::pair)", NESTED),
+    "json": Case("id, email, person", f"""(1, 'a', '{{"email": "{SECRET}"}}'::json)""", NESTED),
+    "blanks": Case('"a b", "c.d", email_x', f"(1, 'é', '{SECRET}')", [{"a b": 1, "c.d": "é"}]),
+    "empty": Case("id, email", "(1, 'a')", [], "min_group_rows(column=id, rows=2)", where="false"),
+    "nulls": Case("id, email, note", "(1, null::text, null::text)", [{"id": 1}]),
+    "categories": Case(
+        "ward",
+        f"('A'::wards), ('A'::wards), ('{SECRET}'::wards)",
+        [{"ward": "A"}] * 2,
+        "min_group_rows(column=ward, rows=2)",
+        {"ward": ["place"]},
+    ),
+    "null_group": Case(
+        "id, unit",
+        "(1, null), (2, 'A'), (3, 'A')",
+        [{"id": 2, "unit": "A"}, {"id": 3, "unit": "A"}],
+        "min_group_rows(column=unit, rows=2)",
+    ),
+    "no_group": Case("id", "(1)", "no such column", "min_group_rows(column=ward, rows=2)"),
+    "nothing_left": Case("email", f"('{SECRET}')", "none of the columns"),
+    "older_empty": Case(
+        "id, email", f"(1, '{SECRET}')", [{"id": 0}, {"id": 1}], older="select 0 id, null::text email"
+    ),
+    "older_struct": Case(
+        "id, email", "(1, 'a')", NESTED, older="select 0 id, {'email': 'old@mail.example'} person"
+    ),
+    "older_group": Case(
+        "id", "(1), (1)", "small groups", "min_group_rows(column=id, rows=2)", older="select 0 id"
+    ),
+}
+CHOSEN = dict(list(CASES.items())[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3])
+TYPES = {"pair": "(id int, email text)", "wards": f"enum ('A', '{SECRET}')"}
+POLICY = policy(
+    {"*/out/**": "released", "*/raw/**": "health"},
+    more='[column_classes.health]\nidentifier = ["*email"]\nplace = ["ward"]\n',
+)
+
+
+def in_duckdb(sql):
+    return sql.replace("::pair", f"::struct{TYPES['pair']}").replace("::wards", f"::{TYPES['wards']}")
+
+
+def table_of(sql):
+    with duckdb.connect(config={"arrow_lossless_conversion": "::json" in sql}) as connection:
+        return pa.table(connection.sql(in_duckdb(sql)))
+
+
+class RefusedError(Exception):
+    pass
+
+
+class Clinic:
+    """Each way makes the asset `out/NAME` from a case's table, and returns the rows of its store."""
+
+    def __init__(self, node, folder):
+        self.node, self.folder, self.data = node, folder, node.home / "data"
+        self.agent = agent(node, "--read", "**", "--asset", "out/**")
+        for case in CHOSEN:
+            with step(node, outputs=[f"raw/{case}"], store=self.data) as block:
+                block.write(f"raw/{case}", table_of(CASES[case].sql))
+
+    def stored(self, path, name):
+        assert text_of(path).count(SECRET) == 0
+        return rows_at(path, name)
+
+    def step(self, case, name, value=None, **place):
+        output = comity.Asset(f"out/{name}", **place)
+        with step(self.node, inputs=[f"raw/{case}"], outputs=[output], store=self.data) as block:
+            block.write(output.name, value or block.read(f"raw/{case}", pa.Table))
+
+    def step_files(self, case, name):
+        self.step(case, name)
+        return self.stored(self.data / f"out/{name}.parquet", name)
+
+    def step_duckdb(self, case, name):
+        self.step(case, name, store=self.folder / f"{name}.duckdb")
+        return self.stored(self.folder / f"{name}.duckdb", name)
+
+    def step_saved(self, case, name):
+        parts = [table_of(CASES[case].older)] if CASES[case].older else []
+        load = partial(pa.concat_tables, parts, promote_options="default")
+        self.step(case, name, load=load, save=parts.append)
+        return load().to_pylist()
+
+    def lake(self, case, name, form):
+        stored = Stored(form, self.folder, name)
+        if CASES[case].older:
+            stored.write(table_of(CASES[case].older))
+        return stored
+
+    def step_delta(self, case, name, form="delta"):
+        stored = self.lake(case, name, form)
+        self.step(case, name, load=stored.load, save=stored.write)
+        assert SECRET not in "".join(map(text_of, stored.files()))
+        return stored.table().to_pylist()
+
+    def step_iceberg(self, case, name):
+        return self.step_delta(case, name, "iceberg")
+
+    def query_duckdb(self, case, name, dialect="duckdb"):
+        warehouse, sql = warehouse_of(dialect), in_duckdb(CASES[case].sql)
+        if dialect == "postgresql":
+            warehouse.run(*(f"create type {{s}}.{kind} as {body}" for kind, body in TYPES.items()))
+            sql = re.sub(r"::(pair|wards)", r"::{s}.\1", CASES[case].sql)
+        warehouse.run(f"create table {{s}}.given as {sql}")
+        self.step(case, name, warehouse.query("select * from {s}.given"), table=warehouse.table(name))
+        return [dict(zip(warehouse.columns(name), row, strict=True)) for row in warehouse.rows(name)]
+
+    def query_postgresql(self, case, name):
+        return self.query_duckdb(case, name, "postgresql")
+
+    def dagster(self, case, name, manager, kind=pa.Table, **metadata):
+        def made(given):
+            return given
+
+        made.__annotations__ = {"given": kind, "return": kind}
+        ins = {"given": dg.AssetIn(["raw", case])}
+        asset = dg.asset(key=["out", name], ins=ins, io_manager_key="out", metadata=metadata)(made)
+        resources = {"io_manager": GovernedFilesIOManager(base=str(self.data)), "out": manager}
+        result = materialize(self.node, [dg.AssetSpec(["raw", case]), asset], resources=resources)
+        if not result.success:
+            raise RefusedError(failure(result, f"out__{name}")[0])
+
+    def dagster_files(self, case, name):
+        self.dagster(case, name, GovernedFilesIOManager(base=str(self.data)), pd.DataFrame)
+        return self.stored(self.data / f"out/{name}.parquet", name)
+
+    def dagster_duckdb(self, case, name, manager=GovernedDuckDBIOManager, kind=pa.Table):
+        self.dagster(case, name, manager(database=str(self.folder / f"{name}.duckdb")), kind)
+        return self.stored(self.folder / f"{name}.duckdb", name)
+
+    def dagster_own_database(self, case, name):
+        return self.dagster_duckdb(case, name, DuckDBPandasIOManager, pd.DataFrame)
+
+    def dagster_pickles(self, case, name):
+        self.dagster(case, name, dg.FilesystemIOManager(base_dir=str(self.folder)), pd.DataFrame)
+        return self.stored(self.folder / "out" / name, name)
+
+    def dagster_delta(self, case, name):
+        stored = self.lake(case, name, "delta")
+        manager = DeltaLakePyarrowIOManager(
+            root_uri=str(self.folder), storage_options=LocalConfig(), schema="lake"
+        )
+        self.dagster(case, name, manager, mode="append")
+        return stored.table().to_pylist()
+
+    def command(self, case, name):
+        bench = Bench(self.folder / name, self.node.home)
+        bench.intent.write_text(
+            f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n'
+            f'[inputs.given]\nasset = "raw/{case}"\nfile = "{self.data}/raw/{case}.parquet"\n'
+            f'[outputs.made]\nasset = "out/{name}"\nfile = "own/made.parquet"\nformat = "parquet"\n'
+        )
+        bench.work.write_text(
+            "import os, shutil\nshutil.copyfile(os.environ['COMITY_INPUT_GIVEN'], os.environ['COMITY_OUTPUT_MADE'])"
+        )
+        done = bench.run()
+        if done.status:
+            raise RefusedError(done.errors)
+        return self.stored(bench.own / "made.parquet", name)
+
+    def agents_query(self, case, name):
+        answer = self.agent.call("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
+        if answer["outcome"] not in ("execute", "restrict", "done"):
+            raise RefusedError(answer)
+        return self.stored(self.node.home / f"results/out/{name}.parquet", name)
+
+    def dbt(self, case, name):
+        log = self.dbt_log
+        try:
+            self.node.version(f"out/{name}")
+        except NotFoundError:
+            raise RefusedError(*re.findall(rf"out/{name}\b.*", log)) from None
+        return rows_at(self.folder / "dbt/study.duckdb", name)
+
+    @cached_property
+    def dbt_log(self):
+        """One run builds the models of all cases."""
+        (self.folder / "dbt").mkdir()
+        files = {}
+        with duckdb.connect(self.folder / "dbt/study.duckdb") as connection:
+            connection.execute("create schema main_out")
+            for name, case in CHOSEN.items():
+                config = (
+                    "{{{{ config(schema='{}', materialized='{}', on_schema_change='append_new_columns') }}}} "
+                )
+                files[f"models/given_{name}.sql"] = config.format("raw", "table") + in_duckdb(case.sql)
+                query = f"select * from {{{{ ref('given_{name}') }}}}"
+                files[f"models/{name}_by_dbt.sql"] = (
+                    config.format("out", "incremental" if case.older else "table") + query
+                )
+                if case.older:
+                    connection.execute(f"create table main_out.{name}_by_dbt as {case.older}")
+        with pytest.MonkeyPatch.context() as patched, dg.DagsterInstance.ephemeral() as instance:
+            dbt_locations.fork_dbt(patched)
+            project = dbt_locations.definitions(dbt_locations.write_project(self.folder / "dbt", files))
+            project = govern(project, home=self.node.home, code_root=CODE, purpose="study")
+            result = dg.materialize(
+                project.assets, resources=project.resources, instance=instance, raise_on_error=False
+            )
+            return "\n".join(map(dg.serialize_value, instance.all_logs(result.run_id))).replace("\\n", "\n")
+
+    def outcome(self, case, way):
+        """The filled cells of each row with the classes of the recorded columns, or the refusal."""
+        name = f"{case}_by_{way}"
+        try:
+            rows = getattr(self, way)(case, name)
+        except (comity.StepError, RefusedError) as exc:
+            refusal = str(exc)
+        else:
+            version = self.node.version(f"out/{name}")
+            rows = [{column: cell for column, cell in row.items() if cell is not None} for row in rows]
+            assert version["rows"] == len(rows)
+            reasons = {
+                column: self.node.reader().why(f"out/{name}", column)["intents"][0]
+                for column in set().union(*rows)
+            }
+            classes = {
+                column: [origin["data_class"] for origin in why["column_classes"]]
+                for column, why in reasons.items()
+            }
+            return sorted(rows, key=str), {column: named for column, named in classes.items() if named}
+        assert SECRET not in refusal
+        with pytest.raises(NotFoundError):
+            self.node.version(f"out/{name}")
+        return next(
+            (kind for kind, sentence in REFUSALS.items() if re.search(sentence, refusal)), refusal
+        ), {}
+
+
+APPENDING = ("step_saved", "step_delta", "step_iceberg", "dagster_delta", "dbt")
+REPLACING = (
+    "step_files",
+    "step_duckdb",
+    "query_duckdb",
+    "query_postgresql",
+    "dagster_files",
+    "dagster_duckdb",
+    "dagster_own_database",
+    "dagster_pickles",
+    "command",
+    "agents_query",
+)
+
+REDUCED_BY_DBT = {
+    "older": [{"id": 0}, {"id": 1}],
+    "older_struct": [{"id": 0}, {"id": 1}],
+    "older_group": [{"id": 1}] * 2,
+}
+"""Only in dbt does Comity change older rows, as docs/dbt.md says."""
+DIFFERENT = {
+    ("json", way): "pandas loads JSON as text, and no store looks into a text"
+    for way in ("dagster_files", "dagster_own_database", "dagster_pickles")
+} | {("older_struct", "step_saved"): "the check of a project's own store does not ask for nested columns"}
+"""The ways that are known to break the contract."""
+
+
+@pytest.fixture(scope="module")
+def clinic(tmp_path_factory):
+    rules = "".join(
+        on(f"out/{name}_by_*", f'@mode("restrict") @reason("masked") @obliges("{case.obligations}")')
+        for name, case in CASES.items()
+        if case.obligations
+    )
+    with studies() as here:
+        node = serving(here)
+        here.found("home", [node], POLICY, RULES + rules)
+        yield Clinic(node, tmp_path_factory.mktemp("stores"))
+
+
+@pytest.mark.parametrize(
+    ("case", "way"),
+    [(name, way) for name, case in CHOSEN.items() for way in APPENDING + REPLACING * (not case.older)],
+)
+def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way, request):
+    if (case, way) in DIFFERENT:
+        request.applymarker(pytest.mark.xfail(reason=DIFFERENT[case, way], strict=True))
+    permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
+    assert clinic.outcome(case, way) == (permitted, CASES[case].classes)
