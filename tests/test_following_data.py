@@ -86,6 +86,7 @@ EPISODES = [
     st.tuples(suspend, do("restore"), query, do("settle"), query, resume),
     st.tuples(new_rules, do("agent_makes", tables, statements), do("query", st.just("made"), statements)),
     st.tuples(do("report")),
+    st.tuples(do("make", st.just("delta")), new_rules, do("prune_lake"), do("replace_analyzed")),
 ]
 study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["", "name"]))
 IN_A_STUDY = st.tuples(
@@ -137,6 +138,9 @@ IN_ENGINES = [
     ("make", "from_in_engine"),
     ("change_rules", Rules(email="rule")),
     *(("make", name) for name in ("in_engine", "delta", "query")),
+    ("prune_lake",),
+    ("make", "from_delta"),
+    ("replace_analyzed",),
 ]
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
@@ -211,4 +215,5 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert done.total() > 10
     assert done["end"]
     assert done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1 or thorough
-    assert coalitions > 1 or all(done[f"make {name}"] for kind, name in IN_ENGINES if kind == "make")
+    assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
+    assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"])

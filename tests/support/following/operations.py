@@ -8,12 +8,16 @@ from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 
+from deltalake import DeltaTable
+
 from command_line import comity
+from file_contents import holding, text_of
 from following.deployment import OWN, STUDY, Deployment, Run
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
-from following.stores import WAYS, holding, rows_at, stored, strays
+from following.stores import WAYS, in_current_files, rows_at, stored, strays
 from older_stores import sql
 from studies import eventually
+from warehouses import warehouse_of
 
 ANSWERED = ("execute", "restrict", "done")
 TABLES = {"people": "people", "files": '"out/files"', "csv": '"out/csv"', "made": '"out/made"'}
@@ -106,6 +110,7 @@ class Operations:
             oracle.expect(may_fail, "plain work fails", place, _why(run.said))
             return
         self.done[f"make {name}"] += 1
+        oracle.no_marker(in_current_files(self.place / way.path), rules, f"the current files of {place}")
         oracle.same_rows(new, source, rules, place)
         oracle.same_pseudonyms(new, place)
         is_file = way.path.startswith(("own/", "export/"))
@@ -133,6 +138,38 @@ class Operations:
             if self.oracle.expect(shown, "a version has no record", f"out/{name} in {coalition}"):
                 self.oracle.true_record(shown["actuations"][0], rows, new, file, f"out/{name}")
                 self.made.setdefault((coalition, name), []).append(shown["target"])
+
+    def prune_lake(self):
+        """The owner empties the Delta table, makes it again and prunes it. No file or log then has an old value."""
+        path, oracle = self.place / WAYS["delta"].path, self.oracle
+        if not path.exists():
+            return
+        DeltaTable(path).delete()
+        made = self.done["make delta"]
+        self.make("delta")
+        if self.done["make delta"] == made:
+            return
+        rows, words = stored(self.place, "delta"), ("--snapshots", path, "--asset", "out/delta", "--yes")
+        answer = self.at.comity("node", "prune", *words, "--coalition", OWN, status=None)
+        oracle.expect(answer.status == 0, "plain work fails", "pruning a lake", answer)
+        left = [text_of(file) for file in path.rglob("*") if file.is_file()]
+        oracle.no_marker((left, answer), oracle.outgoing, "a pruned lake")
+        oracle.expect(stored(self.place, "delta") == rows, "rows are lost or changed", "a pruned lake")
+        self.done["prune lake"] += 1
+
+    def replace_analyzed(self):
+        """A query replaces a table of PostgreSQL whose statistics have the values of all people."""
+        warehouse = warehouse_of("postgresql")
+        rows = ", ".join(str(tuple(person(number).values())) for number in PEOPLE)
+        warehouse.run(
+            f"create table {{s}}.people ({', '.join(person(0))}) as values {rows}",
+            "create table {s}.analyzed as table {s}.people",
+            "analyze {s}.analyzed",
+        )
+        if self.at.program("in_postgresql", warehouse).success:
+            statistics = "select s::text from pg_stats s where schemaname = '{s}' and tablename = 'analyzed'"
+            self.oracle.no_marker(warehouse.run(statistics), self.oracle.outgoing, "pg_stats")
+            self.done["replace analyzed"] += 1
 
     def preview(self):
         if not self.has_preview:

@@ -56,6 +56,12 @@ def make(place, name, source, batch):
             step.write(output.name, step.read(source).assign(batch=batch))
 
 
+def in_postgresql(place, warehouse):
+    output = comity.Asset("out/analyzed", table=warehouse.table("analyzed"))
+    with comity.step(inputs=["people"], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
+        step.write(output.name, warehouse.query("select * from {s}.people"))
+
+
 def count(place, source):
     store = comity.Files(place / "own", exchange=place / "copies", publish=["out/files"])
     with comity.step(

@@ -8,11 +8,15 @@ import pickle
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 
 import duckdb
 import pandas as pd
+import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
+
+from file_contents import text_of
 
 
 @dataclass(frozen=True)
@@ -94,13 +98,12 @@ def strays(path):
         } - set(WAYS)
 
 
-def holding(place, marker):
-    """The files below a folder that have a marker in their bytes, or in their compressed rows."""
-    files = {path: path.read_bytes() for path in place.rglob("*") if path.is_file()}
-    rows = {path: pq.read_table(path).to_pylist() for path, data in files.items() if data.startswith(b"PAR1")}
-    return [
-        str(path) for path, data in files.items() if marker.encode() in data or marker in str(rows.get(path))
-    ]
+def in_current_files(path):
+    """The bytes of a Delta table's current files, and their statistics in its log; nothing for another store."""
+    if not (path / "_delta_log").is_dir():
+        return []
+    table = DeltaTable(path)
+    return [pa.table(table.get_add_actions()).to_pylist(), *(text_of(Path(uri)) for uri in table.file_uris())]
 
 
 def rows_at(path, name=""):
