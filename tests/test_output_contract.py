@@ -333,6 +333,9 @@ REPLACING = (
     "agents_query",
 )
 
+COSTLY = pytest.mark.thorough(
+    "tests/steps/permits/test_every_caller.py has models and files, without their processes"
+)
 REDUCED_BY_DBT = {
     "older": [{"id": 0}, {"id": 1}],
     "older_struct": [{"id": 0}, {"id": 1}],
@@ -361,7 +364,11 @@ def clinic(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("case", "way"),
-    [(name, way) for name, case in CHOSEN.items() for way in APPENDING + REPLACING * (not case.older)],
+    [
+        pytest.param(name, way, marks=[COSTLY] * (way in ("dbt", "command")))
+        for name, case in CHOSEN.items()
+        for way in APPENDING + REPLACING * (not case.older)
+    ],
 )
 def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way, request):
     if (case, way) in DIFFERENT:
