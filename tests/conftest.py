@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import gc
 import itertools
 import os
@@ -112,6 +113,13 @@ def pytest_collection_finish() -> None:
 def thorough() -> bool:
     """Whether to run every case of the large matrices, with COMITY_THOROUGH=1. Otherwise a choice is run."""
     return THOROUGH
+
+
+@pytest.fixture(autouse=True)
+def no_time_limit_if_thorough():
+    """A thorough test is long on purpose."""
+    if THOROUGH:
+        faulthandler.cancel_dump_traceback_later()
 
 
 @pytest.fixture(scope="session")

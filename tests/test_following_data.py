@@ -9,7 +9,6 @@ With `COMITY_THOROUGH=1` each of the two machines runs for half an hour. `COMITY
 
 from __future__ import annotations
 
-import faulthandler
 import itertools
 import os
 import time
@@ -85,6 +84,9 @@ EPISODES = [
     st.tuples(new_list, do("restore"), uses, do("settle"), uses),
     st.tuples(suspend, do("restore"), query, do("settle"), query, resume),
     st.tuples(new_rules, do("agent_makes", tables, statements), do("query", st.just("made"), statements)),
+    st.tuples(
+        new_rules, do("make", st.sampled_from(["renamed", "script_renamed"]), st.integers(1, 24)), uses
+    ),
     st.tuples(do("report")),
     st.tuples(do("make", st.just("delta")), new_rules, do("prune_lake"), do("replace_analyzed")),
 ]
@@ -108,6 +110,7 @@ WITH_COPIES = [
     st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
     st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
 ]
+RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
 LATE_COPIES = [
     *(
         step
@@ -141,6 +144,8 @@ IN_ENGINES = [
     ("prune_lake",),
     ("make", "from_delta"),
     ("replace_analyzed",),
+    ("change_rules", Rules(email="rule", pseudonym="name")),
+    *RENAMING,
 ]
 """Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
@@ -160,7 +165,7 @@ class Clinic(RuleBasedStateMachine):
             if done
             else IN_ENGINES
             if coalitions == 1
-            else [("change_list", {0}, "as it is"), *LATE_COPIES]
+            else [("change_list", {0}, "as it is"), *RENAMING, *LATE_COPIES]
         )
         self.stack.callback(self.operations.at.close)
 
@@ -194,9 +199,6 @@ class Clinic(RuleBasedStateMachine):
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkeypatch):
     fork_dbt(monkeypatch)
-    if thorough:
-        # The run is long on purpose, and a dump of running threads can crash Python.
-        faulthandler.cancel_dump_traceback_later()
     findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
     options = settings(
         max_examples=2,

@@ -342,11 +342,6 @@ REDUCED_BY_DBT = {
     "older_group": [{"id": 1}] * 2,
 }
 """Only in dbt does Comity change older rows, as docs/dbt.md says."""
-DIFFERENT = {
-    ("json", way): "pandas loads JSON as text, and no store looks into a text"
-    for way in ("dagster_files", "dagster_own_database", "dagster_pickles")
-} | {("older_struct", "step_saved"): "the check of a project's own store does not ask for nested columns"}
-"""The ways that are known to break the contract."""
 
 
 @pytest.fixture(scope="module")
@@ -370,8 +365,6 @@ def clinic(tmp_path_factory):
         for way in APPENDING + REPLACING * (not case.older)
     ],
 )
-def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way, request):
-    if (case, way) in DIFFERENT:
-        request.applymarker(pytest.mark.xfail(reason=DIFFERENT[case, way], strict=True))
+def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way):
     permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
     assert clinic.outcome(case, way) == (permitted, CASES[case].classes)

@@ -43,6 +43,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "attest",
         "audit",
         "bridge",
+        "copies",
         "cost",
         "decide",
         "engines",

@@ -38,5 +38,5 @@ plain_way: Final[Callable[[WayTried], ConsideredWay]] = msgspec.to_builtins
 def plain_output(output: PermittedOutput) -> PermittedPart:
     """A permitted output for people, without the keys of columns: only the bridge can use those."""
     part = msgspec.to_builtins(output)
-    del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"]
+    del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
     return cast("PermittedPart", part)

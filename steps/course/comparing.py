@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from comity.node.client import (
     NodeClient,
@@ -37,8 +37,6 @@ from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.steps.permits.column_copies import InputColumn, LoadedColumns, Match
-
-COPIED: Final = "column_copied"
 
 
 class Comparison:
@@ -212,12 +210,12 @@ def require_apart(output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_s
                 f"{copy.in_words()}, which the permit {'withholds' if is_withheld else 'replaces'}. Remove these"
                 " values or the column. If they may stay, list the column as plain in the policy"
             )
-            raise unwritable(COPIED, text, column=copy.column, source=copy.source)
+            raise unwritable("column_copied", text, column=copy.column, source=copy.source)
 
 
 def copy_causes(copies: Iterable[ColumnCopy]) -> list[TermForm]:
     return [
-        TermForm(COPIED, {"column": copy.column, "source": copy.source}, message=copy.in_words())
+        TermForm("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
         for copy in copies
     ]
 

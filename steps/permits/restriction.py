@@ -9,6 +9,7 @@ pandas and pyarrow.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -38,7 +39,7 @@ from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query,
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.duckdb_types import marks_in
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import decoded, without_attributes
+from comity.steps.tables.pandas_types import TEXTS, decoded, without_attributes
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of
 from comity.steps.tables.seen_tables import columns_in
 
@@ -178,7 +179,7 @@ def _within_columns(
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
-        require_flat(nested_columns(table.schema), permitted)
+        require_flat(chain(nested_columns(table.schema), _json_with(table, gone)), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone
@@ -420,6 +421,16 @@ def nested_columns(schema: Any) -> Iterator[str]:
     """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
     marked = {name for name, marks in marks_in(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)}
     return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
+
+
+def _json_with(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+    """Yield the text columns whose JSON has a value under a withheld name. pandas loads a JSON column as text."""
+    field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
+    for name in table.column_names if withheld else ():
+        if table.column(name).type not in TEXTS:
+            continue
+        if pc.any(pc.match_substring_regex(table.column(name).cast(pa.large_string()), field)).as_py():
+            yield name
 
 
 def _has_fields(kind: Any) -> bool:

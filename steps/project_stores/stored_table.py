@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,7 +32,7 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.permits.replacing import meets
-from comity.steps.permits.restriction import restricted
+from comity.steps.permits.restriction import nested_columns, restricted
 from comity.steps.permits.same_kind import arranged
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
@@ -261,6 +261,12 @@ class _Stored(Result):
         self._seen, self._held, self._given = seen, held, given
         self.has_own_column = False
 
+    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
+        allowed = list(names)
+        for part in self.parts_of(allowed) if self._given.had_data else ():
+            nested = (name for name in nested_columns(part.schema) if name in allowed)
+            yield from (name for name in nested if part.column(name).null_count < part.num_rows)
+
     def require_without(self, names: Sequence[str]) -> None:
         given, made = self._given, [*(self._given.names or ()), *self.withheld]
         for name in names:
@@ -312,6 +318,9 @@ class _StoredFrame(_Stored):
         if change.code in CONDITIONS:
             return self._rows.meets(change, values)
         return self._rows.meets(change, values, lambda some: _texts(pa.table({"": some}), ""))
+
+    def nested_among(self, names: Iterable[str]) -> Iterator[str]:
+        return self._rows.nested_among(names)
 
     def too_few(self, obliged: Obliged) -> int:
         return self._rows.too_few(obliged)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pyarrow as pa
@@ -17,6 +18,7 @@ from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
+from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.starts import begin_work
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.declared_columns import Declared
@@ -73,7 +75,8 @@ def made(
     course.start(answer.outputs, has_read=False)
     store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
     tables = {Slot(tuple(asset.split("/"))): pa.table(columns)}
-    (version,) = course.write(store, tables, lambda _: Declared(subject=subject))
+    with closing(StagedOutput(course, store, tables, lambda _: Declared(subject=subject))) as output:
+        (version,) = output.write()
     return version.restricted.table.to_pydict()
 
 

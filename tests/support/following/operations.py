@@ -127,7 +127,7 @@ class Operations:
                 return self.at.script(name, source, self.given["batch"])
             case "dbt":
                 return self.at.materialize("seed", f"out/{name}")
-        assets = (f"out/{name}", *(["count"] * (name == "twin")))
+        assets = (f"out/{name}", *{"twin": ["count"], "renamed_before": ["contacts"]}.get(name, ()))
         return self.at.materialize(*assets, given=self.given, partition="north" if name == "parted" else None)
 
     def _recorded(self, name, rows, new, file):

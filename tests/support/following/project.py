@@ -236,6 +236,26 @@ def joined(people: pd.DataFrame) -> pd.DataFrame:
 
 
 @out()
+def renamed(people: pd.DataFrame) -> pd.DataFrame:
+    return batch(people.rename(columns={"email": "contact"}).assign(key=people["pid"]))
+
+
+@out(io_manager_key="pickles")
+def renamed_theirs(people: pd.DataFrame) -> pd.DataFrame:
+    return batch(people.assign(contact=people["email"].str.upper()).iloc[::-1])
+
+
+@dg.asset
+def contacts(people: pd.DataFrame) -> pd.DataFrame:
+    return people.rename(columns={"email": "contact"})
+
+
+@out()
+def renamed_before(contacts: pd.DataFrame) -> pd.DataFrame:
+    return batch(contacts)
+
+
+@out()
 def from_files(files: pd.DataFrame) -> pd.DataFrame:
     return batch(files)
 

@@ -48,6 +48,10 @@ def make(place, name, source, batch):
     with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
         if name == "script_database":
             step.write(output.name, step.read(source, pl.LazyFrame).with_columns(batch=batch))
+        elif name == "script_renamed":
+            step.write(
+                output.name, step.read(source).rename(columns={"email": "contact"}).assign(batch=batch)
+            )
         elif name == "script_query":
             with duckdb.connect(place / "project.duckdb") as engine:
                 engine.execute(f"CREATE OR REPLACE VIEW people AS FROM '{place}/own/people.parquet'")
