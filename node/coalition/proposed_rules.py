@@ -62,6 +62,7 @@ name = "operations"
 _NAMES: Final = f"""\
 # These columns are personal in every `outgoing` asset. Add your own names, such as "diagnosis". Letter case does not
 # count, and "*email" matches each name whose last word is email: Email, contact_email, contactEmail.
+# If an earlier step renames such a column, also name it in the `column_classes` of its source's entry.
 [column_classes.outgoing]
 personal = [
 {fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")},

@@ -164,7 +164,7 @@ class Lake(ABC):
         for data in self.files:
             with self._open(data.file.name) as opened:
                 rows[data.file.name] = pq.read_metadata(opened).num_rows
-        return Seen(self.schema.names, lambda: sum(rows.values()), parts)
+        return Seen(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
 
     def _path(self, name: str) -> str:
         return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
@@ -188,7 +188,12 @@ class Lake(ABC):
         return all(part[name].null_count == len(part) for part in self.parts([name], self.files))
 
     def seen(self, files: Collection[DataFile]) -> Seen:
-        return Seen(self.schema.names, lambda: self.rows(files), lambda names: self.parts(names, files))
+        return Seen(
+            self.schema.names,
+            lambda: self.rows(files),
+            lambda names: self.parts(names, files),
+            schemas=lambda: [self.schema],
+        )
 
     def table(self, names: Sequence[str] | None = None) -> Table:
         """All rows, of all columns or of some."""

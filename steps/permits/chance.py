@@ -22,11 +22,13 @@ CHANCE_MAX: Final = 1e-6
 DENSITY_MAX: Final = 0.5
 """Values lie sparsely if the input has at most this share of their neighbours."""
 WORDS_CHARS: Final = 20
-"""Characters of shared words that count as evidence, however many rows have each. The points of the compass have 18."""
+"""Characters of shared words that count as evidence, however many rows have each."""
 IDENTIFIER_CHARS: Final = 8
 """Characters from which on one rare text is evidence. A whole number needs more digits, because counts get so large."""
 ORDER_BITS: Final = 16
 """The least information in a sequence that is evidence: one bit for each change, and some for each value."""
+GAP_MAX: Final = 0.25
+"""The mean distance of filtered rows in their input, as a share of that which chance would give."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,24}(\.[0-9]{1,24})?")
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ t][0-9]{2}:[0-9]{2}.*)?")
@@ -37,9 +39,14 @@ _FIGURE: Final = re.compile(
 """Other spellings of numbers, dates, periods and ranges."""
 _COMMON: Final = re.compile(
     r".{0,3}|\W*(none|null|na|unknown|missing|other|undefined|unspecified|not \w+|no \w+|true|false|male|female|high"
-    r"|medium|total|hidden|redacted|anonymous|deleted|active|inactive|pending)\W*"
+    r"|medium|total|hidden|redacted|anonymous|deleted|active|inactive|pending"
+    r"|january|february|march|april|june|july|august|september|october|november|december|(mon|tues|wednes|thurs|fri|satur|sun)day"
+    r"|spring|summer|autumn|fall|winter|morning|noon|evening|night|week|month|year|north|south|east|west|central|urban|rural"
+    r"|green|amber|yellow|orange|blue|gr[ae]y|bronze|silver|gold|platinum|diamond|basic|standard|premium|regular|normal|free"
+    r"|small|large|long|short|early|late|first|last|light|heavy|good|fair|poor|best|cold|warm|open|closed|cash|card|pass|fail"
+    r"|child|young|adult|junior|middle|senior|minor|major)\W*"
 )
-"""Short codes, and words that code writes by itself."""
+"""Short codes, and words that code writes by itself. Many are also the names of people."""
 _ROUND: Final = 27 * 10**18
 """Its divisors are the steps of round numbers, and of days in seconds."""
 _WEEK_S: Final = 604_800
@@ -71,6 +78,24 @@ def are_telling_texts(shared: Mapping[str, bool]) -> bool:
     if sum(map(len, words)) >= WORDS_CHARS:
         return True
     return sum(value[0].isalpha() for value in shared) >= MANY
+
+
+def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
+    """Whether shared values are a few single words that only a small share of the input's rows has."""
+    if len(shared) >= SEVERAL:
+        return False
+    if share_of_rows > 1 / SEVERAL:
+        return False
+    return all(map(str.isalpha, shared))
+
+
+def is_irregular(values: Sequence[str]) -> bool:
+    """Whether many distinct values go up and down, so that neither sorting nor counting gives their order."""
+    if len(values) < MANY:
+        return False
+    keys = [(float(value), "") if _NUMBER.fullmatch(value) else (0.0, value) for value in values]
+    rises = sum(before < after for before, after in pairwise(keys))
+    return min(rises, len(values) - rises) >= len(values) / 4
 
 
 def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]) -> bool:

@@ -89,6 +89,27 @@ class InputColumn:
             np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
         )
 
+    @property
+    def rows(self) -> int:
+        return int(self._counted()[1].sum())
+
+    def shares_of(self, hashes: Any) -> Any:
+        """The share of the rows that has each of some of the column's hashes."""
+        own, counts = self._counted()
+        return counts[own.searchsorted(hashes)] / self.rows
+
+    def has_with_gaps(self, rows: Any) -> bool:
+        """Whether the column has some rows in their order, and closer together than chance would put them."""
+        if not self.has(rows).all():
+            return False
+        own, places = _joined(self.parts).tobytes(), [0]
+        for row in rows:
+            places.append(own.find(row.tobytes(), places[-1]))
+            if places[-1] < 0:
+                return False
+        gaps = np.diff(places[1:]) / rows.itemsize * self.shares_of(rows[1:])
+        return bool(gaps.mean() <= chance.GAP_MAX)
+
     def may_have(self, texts: Any) -> bool:
         """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
         if self.parts or sum(column.rows for column in self.unhashed) <= CODES_MAX:
@@ -227,13 +248,33 @@ class OutputColumn:
         """Judge a column that has nearly all of its values in common with a source."""
         sample = self._sample(source, mask)
         if self._is_telling(source, sample):
-            return "all" if self._unexplained(mask, others).any() else ""
+            extent: Literal["all", "doubtful"] = "doubtful" if self._may_be_labels(source, mask) else "all"
+            return extent if self._unexplained(mask, others).any() else ""
         if source.has_in_order(self.rows) and self._is_telling_order():
             alike = (other for other in others if other.may_have(self._values(slice(1))))
             return "" if any(other.has_in_order(self.rows) for other in alike) else "all"
+        if self._is_filtered(source):
+            alike = (other for other in others if other.may_have(self._values(slice(1))))
+            return "" if any(map(self._is_filtered, alike)) else "all"
         if len(sample) < min(chance.MANY, max(3, source.distinct)):
             return ""
         return "doubtful" if self._unexplained(mask, others).any() else ""
+
+    def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
+        """Whether the names of a few people would have to fill as many rows as the whole source has."""
+        if len(self.rows) < source.rows:
+            return False
+        return chance.may_be_labels(
+            list(self._sample(source, mask)), source.shares_of(self.distinct[mask]).sum()
+        )
+
+    def _is_filtered(self, source: InputColumn) -> bool:
+        """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
+        first = np.flatnonzero(self._first_rows < SAMPLE_VALUES)
+        if not chance.is_irregular(self._values(first[self._first_rows[first].argsort()]).to_pylist()):
+            return False
+        rows = self.rows[:SAMPLE_VALUES]
+        return source.has_with_gaps(rows[np.append(arr=True, values=rows[1:] != rows[:-1])])
 
     def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
         if chance.are_telling_texts(sample):
@@ -261,6 +302,8 @@ class OutputColumn:
         texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
         if any(chance.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
             return True
+        if self._may_be_labels(source, left):
+            return False
         # Other people have the same names, and other numbers are equal, now and then.
         is_large = left.sum() >= LARGE_PART * min(
             len(left) + self._other_values, max(chance.MANY, source.distinct)

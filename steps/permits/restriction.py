@@ -114,9 +114,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     changing = Changing(permitted, names or table.column_names, obligations)
     table = changing(table)
     groups = counted([table], obligations)
-    table, gone = _within_columns(
-        groups.without_persons(groups.kept(table)), permitted, dropped=bool(dropped)
-    )
+    table, gone = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
     return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
 
@@ -162,12 +160,12 @@ def _in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Gro
 
 
 def _within_columns(
-    table: Table, permitted: PermittedOutput, *, dropped: bool = False
+    table: Table, permitted: PermittedOutput, *, dropped: Sequence[str] = ()
 ) -> tuple[Table, list[str]]:
     """The permitted columns of a table, without unused values, and the names of the others.
 
     Args:
-        dropped: whether columns were removed from the table before.
+        dropped: the columns that were removed from the table before.
 
     Raises:
         UnwritableError: as `restricted`.
@@ -179,7 +177,7 @@ def _within_columns(
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
-        require_flat(chain(nested_columns(table.schema), _json_with(table, gone)), permitted)
+        require_flat(chain(nested_columns(table.schema), _json_with(table, [*dropped, *gone])), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone

@@ -262,8 +262,12 @@ class _Stored(Result):
         self.has_own_column = False
 
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
-        allowed = list(names)
-        for part in self.parts_of(allowed) if self._given.had_data else ():
+        if not self._given.had_data:
+            return
+        allowed = set(names)
+        if self._seen.schemas is not None:
+            allowed &= {name for schema in self._seen.schemas() for name in nested_columns(schema)}
+        for part in self.parts_of(sorted(allowed)) if allowed else ():
             nested = (name for name in nested_columns(part.schema) if name in allowed)
             yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 

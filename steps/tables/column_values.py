@@ -264,6 +264,14 @@ def sample_of(cells: Any, size: int) -> Any:
     )
 
 
+def _as_read_from_csv(texts: Any) -> Any:
+    """Texts whose whole numbers have no `+` or zeros in front. A reader takes them from a telephone number."""
+    digits = pc.ascii_ltrim(texts, "+0")
+    if digits.equals(texts):
+        return texts
+    return pc.if_else(pc.ascii_is_decimal(digits), digits, texts)
+
+
 def hashes_of(texts: Any | Sequence[str]) -> Any:
     """A hash of 64 bits for each text of `spelled`. It holds only in this process, and hides nothing.
 
@@ -276,6 +284,7 @@ def hashes_of(texts: Any | Sequence[str]) -> Any:
         return np.concatenate(
             [hashes_of(array.slice(at, _HASHED_TOGETHER)) for at in range(0, len(array), _HASHED_TOGETHER)]
         )
+    array = _as_read_from_csv(array)
     bounds = np.frombuffer(array.buffers()[1], "int64")[array.offset :][: len(array) + 1]
     padded = bytes_in(array) + bytes(_WORD)
     words: Any = np.ndarray(len(padded) - _WORD + 1, "<u8", padded, strides=(1,))

@@ -30,12 +30,14 @@ class Seen:
         rows: counts the rows.
         parts: gives the rows of some columns. A part lacks the columns that its file lacks.
         frame: the data frame of Spark that has the rows, if there is one. It gives no parts.
+        schemas: gives the types of the parts, if they are known without the rows.
     """
 
     names: Sequence[str]
     rows: Callable[[], int]
     parts: Callable[[Sequence[str]], Iterable[Table]]
     frame: Any = None
+    schemas: Callable[[], Iterable[Any]] | None = None
 
 
 def columns_in(value: Any) -> list[str] | None:
@@ -118,9 +120,12 @@ def seen_in(value: Any) -> Seen | None:
     def rows() -> int:
         return sum(map(len, parts(names[:1]))) if is_dataset or is_query(value) else len(whole())
 
-    return (
-        Seen(names, cache(value.count), parts, value) if is_batch_frame(value) else Seen(names, rows, parts)
-    )
+    def schemas() -> list[Any]:
+        return [value.schema if is_dataset else pa.table(value.head(0).collect()).schema]
+
+    if is_batch_frame(value):
+        return Seen(names, cache(value.count), parts, value)
+    return Seen(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
 
 
 def array_of(column: Any) -> Any:
@@ -136,7 +141,7 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> Seen | None:
     """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
     names: list[Sequence[str]] = []
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
-    rows = 0
+    rows, schemas = 0, list[Any]()
     with contextlib.suppress(OSError, pa.ArrowException, ValueError):
         for below, file in files_below(path):
             if below.startswith(_LOGS):
@@ -145,7 +150,8 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> Seen | None:
                 is_parquet = opened.read(len(_PARQUET)) == _PARQUET
                 described = pq.read_metadata(opened) if is_parquet else None
             if described is not None:
-                own, count = described.schema.to_arrow_schema().names, described.num_rows
+                schemas.append(described.schema.to_arrow_schema())
+                own, count = schemas[-1].names, described.num_rows
             elif csv and file.suffix.lower() == ".csv":
                 table = _csv_cells(file, None)
                 own, count = table.column_names, table.num_rows
@@ -167,7 +173,7 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> Seen | None:
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
-        return Seen(_joined(names) or (), lambda: rows, parts) if files else None
+        return Seen(_joined(names) or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
     return None
 
 

@@ -136,6 +136,5 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
         "It loses each column with a usual personal name, such as contact_email. That file lists the names."
     )
     out.print("Its step has to return a table, such as a DataFrame. Other results are refused.")
-    out.print(
-        "Comity goes by names, not by values: a column that Python code renames to `contact` is written."
-    )
+    out.print("It also loses such a column that its own step renames. To follow a rename in an earlier step,")
+    out.print('give the source\'s entry column_classes = { personal = ["*email"] }.')

@@ -82,6 +82,8 @@ COPIES = {
         f"{name}, in order": (name, PEOPLE[name])
         for name in ["salary", "joined", "year", "age", "sex", "smoker", "risk"]
     },
+    "ages, filtered in order": ("age", PEOPLE.age[PEOPLE.smoker]),
+    "salaries, repeated in order": ("salary", PEOPLE.salary[50:].repeat(3)),
     "one row": ("email", SOME.email[:1]),
     "capitals and blanks": ("name", " " + SOME.name.str.upper() + "\t"),
     "gaps": ("email", [*SOME.email, None, "", "n/a"]),
@@ -128,6 +130,19 @@ OVERLAPS = {
 @pytest.mark.parametrize("case", OVERLAPS)
 def test_an_overlap_is_no_copy(case):
     assert {extent for _, extent in compared(column(OVERLAPS[case]))} <= {"doubtful"}
+
+
+def test_labels_that_are_also_surnames_are_no_copy_and_the_surnames_are():
+    surnames = column([*PEOPLE.name, "Gold", "Silver", "Hunter", "Farmer"])
+    assert not compared(column(["gold", "silver", "bronze"]), surnames)
+    assert not compared(column(["hunter", "farmer", "trader"] * N), surnames)
+    assert compared(column(["hunter", "farmer"] * N), surnames) == {("x", "doubtful")}
+    assert compared(column(["Hunter", "Farmer"] * 9), surnames) == {("x", "all")}
+
+
+@pytest.mark.parametrize("prefix", ["+", "0"])
+def test_telephone_numbers_that_were_read_as_numbers_are_found(prefix):
+    assert compared(column(SOME.phone), column(prefix + PEOPLE.phone.astype(str))) == {("x", "all")}
 
 
 def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
