@@ -78,13 +78,17 @@ class PermittedClass:
     def columns_withheld(self, find: Find) -> list[str]:
         """The declared columns that the claim withholds, in their order.
 
-        If the output declares none, the claim withholds columns by their keys. The inputs that are held give the names.
+        If the output declares none, the claim withholds columns by their keys. Its copies, and the inputs that are
+        held, give the names.
         """
         if not self.keys_withheld():
             return columns_outside(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.inputs()) if record is not None)
         versions = (body for body in bodies if isinstance(body, Actuation))
-        return self.columns_beyond(name for version in versions for name in version.content.columns)
+        copies = (note.name for note in self.group.column_notes if note.copy_of)
+        return self.columns_beyond(
+            [*copies, *(name for version in versions for name in version.content.columns)]
+        )
 
 
 @dataclass(frozen=True, slots=True)

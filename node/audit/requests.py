@@ -387,6 +387,12 @@ class Request:
             )
         if claim is not None and claim.mode is Mode.RESTRICT:
             said += self._add_restrictions(row, PermittedClass(group, claim))
+        said += (
+            f"The step has reported {column_as_written(note.name)} as a copy of {column_as_written(source)},"
+            " and asked again."
+            for note in group.column_notes
+            for source in note.copy_of
+        )
         _add_text(row, *said)
 
     def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:

@@ -52,6 +52,8 @@ class ComparedColumns:
     """By the whole id of an output."""
     is_in_inputs: bool = False
     """Whether an input that has a record may have one of these columns."""
+    earlier: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    """The copies that recent runs have found in the outputs. A table without rows shows none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,14 +8,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.judgement.following import EVERY, Label, naming, plain_keys, unpacked
 from comity.attestation.judgement.lineage import transitions_for
-from comity.node.client.column_forms import ANY_INPUT, REPLACED, ComparedClass, ComparedColumns
+from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import Core
-from comity.node.core.crossed import together
+from comity.node.core.crossed import state_of, together
 from comity.node.facts.answers import pursuit_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
@@ -27,6 +28,9 @@ from comity.protocol.execution import Ask, Intent, Permit, Transition
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
+
+RECENT_INTENTS: Final = 16
+"""Intents for an asset among which its copies are looked up. Runs in parallel, and refused ones, name none."""
 
 
 def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
@@ -47,7 +51,18 @@ def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
     is_in_inputs = any(
         _may_have(*table, compared) for table in tables for compared in chain(*classes.values())
     )
-    return ComparedColumns(dict(classes), is_in_inputs)
+    assets = classes if is_in_inputs else ()
+    earlier = [copy for asset in assets for coalition, _ in linked for copy in _last_copies(coalition, asset)]
+    return ComparedColumns(dict(classes), is_in_inputs, earlier)
+
+
+def _last_copies(core: Core, asset: str) -> list[ColumnCopy]:
+    for intent in core.store.asking(
+        core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS
+    ):
+        if copies := [copy for copy in state_of(core, intent).column_copies if copy.asset == asset]:
+            return copies
+    return []
 
 
 def _may_have(asset: str, columns: Sequence[str], compared: ComparedClass) -> bool:

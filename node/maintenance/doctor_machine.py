@@ -91,6 +91,9 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
         if found is None and name == "libp2p":
             said = f"the node reaches no other member: {_MISSING}"
             problems.append(warning("packages", said, mended, about=name))
+        elif (name, found) == ("joserfc", None):
+            # The check of the settings asks for it, if they name a login provider.
+            continue
         elif found is None:
             problems.append(wrong("packages", _MISSING, mended, about=name))
         elif pinned and found != pinned:

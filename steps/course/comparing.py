@@ -105,22 +105,29 @@ class Comparison:
         known = {(copy.column, copy.source) for copy in self.copies if copy.asset == output.asset}
         classed = {column: classes for column, classes in classed.items() if _is_meant(column, classed)}
 
+        def declared(name: str) -> list[str]:
+            return [
+                source for note in form.column_notes if named([note.name], name) for source in note.sources
+            ]
+
+        def earlier(name: str) -> list[InputColumn]:
+            whole = (copy for copy in self._compared.earlier if copy.is_whole)
+            names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
+            return [source for source in lacking(name) if source.name in names]
+
         @cache
         def lacking(name: str) -> dict[InputColumn, list[ComparedClass]]:
             if not allowed_names([name], output, any_case):
                 return {}
-            declared = [
-                source for note in form.column_notes if named([note.name], name) for source in note.sources
-            ]
             return {
                 source: classes
                 for source in classed
                 if (name, source.name) not in known
-                if (classes := list(_lacking(name, declared, source.name, classed[source])))
+                if (classes := list(_lacking(name, declared(name), source.name, classed[source])))
             }
 
         copies: dict[tuple[str, str], ColumnCopy] = {}
-        for match in matches(columns_computed(table), loaded, lambda name: list(lacking(name))):
+        for match in matches(columns_computed(table), loaded, lambda name: list(lacking(name)), earlier):
             if copy := self._counted(output.asset, match, lacking(match.column)[match.source]):
                 other = copies.get((copy.column, copy.source), copy)
                 classes, is_whole = sorted({*copy.classes, *other.classes}), copy.is_whole or other.is_whole
@@ -136,9 +143,11 @@ class Comparison:
         counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
         copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
         if match.extent == "doubtful":
+            cure = "name it in the masking rule" if REPLACED in counted else "declare its source"
             self._client.warn(
-                f"`{copy.column}` of {asset} may be a copy of `{copy.source}`, and stays as it is: such values can be"
-                " equal by chance. Declare its source if it is a copy, or else list it as plain in the policy."
+                f"`{copy.column}` of {asset} may be a copy of `{copy.source}`, and stays as it is: chance or another"
+                f" input column could explain its values. If it is a copy, {cure}. If not, list it as plain in the"
+                " policy."
             )
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):

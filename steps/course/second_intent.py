@@ -17,8 +17,8 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.unpromoted import kept_in
 
 _ADVICE: Final = (
-    "When that has arrived, run the step again: it continues this request. If you declare the sources of these columns,"
-    " the step needs only one decision."
+    "When that has arrived, run the step again: it continues this request, unless it has stored another output. If you"
+    " declare the sources of these columns, the step needs only one decision."
 )
 
 

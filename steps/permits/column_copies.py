@@ -26,6 +26,7 @@ from comity.steps.tables.column_values import (
     leaves_of,
     sample_of,
     spelled,
+    without_repeats,
 )
 from comity.steps.tables.contact_values import addresses_within, contact_kind, kind_of_most
 
@@ -175,11 +176,12 @@ class OutputColumn:
             if self._classed(sample).sum() <= LARGE_PART * len(sample):
                 self._other_values += len(sample)
                 return
-        texts = spelled(cells)
+        fewer = without_repeats(cells)
+        texts = spelled(fewer)
         rows = hashes_of(texts)
-        if self._classed(np.sort(rows)).any():
-            self._texts.append(texts)
-            self._rows.append(rows)
+        if self._classed(np.sort(rows[:SAMPLE_VALUES])).any() or self._classed(np.sort(rows)).any():
+            self._texts.append(texts if fewer is cells else spelled(cells))
+            self._rows.append(rows if fewer is cells else hashes_of(self._texts[-1]))
         else:
             self._other_values += len(np.unique(rows[:CODES_MAX]))
         if not is_number_or_time(cells):
@@ -196,7 +198,9 @@ class OutputColumn:
     @cached_property
     def _first_rows(self) -> Any:
         """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
-        return np.unique(self.rows, return_index=True)[1]
+        # `np.unique` would sort stably, which takes three times as long.
+        order = self.rows.argsort()
+        return np.minimum.reduceat(order, np.flatnonzero(_changes(self.rows[order]))) if len(order) else order
 
     @cached_property
     def distinct(self) -> Any:
@@ -248,8 +252,10 @@ class OutputColumn:
         """Judge a column that has nearly all of its values in common with a source."""
         sample = self._sample(source, mask)
         if self._is_telling(source, sample):
-            extent: Literal["all", "doubtful"] = "doubtful" if self._may_be_labels(source, mask) else "all"
-            return extent if self._unexplained(mask, others).any() else ""
+            if self._unexplained(mask, others).any():
+                return "doubtful" if self._may_be_labels(source, mask) else "all"
+            # The other column may only lack its class.
+            return "doubtful" if any(map(contact_kind, sample)) else ""
         if source.has_in_order(self.rows) and self._is_telling_order():
             alike = (other for other in others if other.may_have(self._values(slice(1))))
             return "" if any(other.has_in_order(self.rows) for other in alike) else "all"
@@ -274,7 +280,7 @@ class OutputColumn:
         if not chance.is_irregular(self._values(first[self._first_rows[first].argsort()]).to_pylist()):
             return False
         rows = self.rows[:SAMPLE_VALUES]
-        return source.has_with_gaps(rows[np.append(arr=True, values=rows[1:] != rows[:-1])])
+        return source.has_with_gaps(rows[_changes(rows)])
 
     def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
         if chance.are_telling_texts(sample):
@@ -324,18 +330,33 @@ def matches(
     columns: Iterable[Column],
     loaded: Sequence[InputColumn],
     sources_of: Callable[[str], Sequence[InputColumn]],
+    earlier_of: Callable[[str], Sequence[InputColumn]] = lambda _: (),
 ) -> list[Match]:
-    """Compare the columns of an output with the loaded ones. `sources_of` gives those that a name may copy."""
+    """Compare the columns of an output with the loaded ones.
+
+    Args:
+        sources_of: gives the columns that a name may copy.
+        earlier_of: gives those of them that it has copied before. They count if the output has no rows.
+    """
     compared: dict[tuple[str, int], OutputColumn] = {}
+    is_empty = True
     for column in columns:
+        is_empty = is_empty and not column.rows
         sources = sources_of(column.name)
         for place, leaf in enumerate(leaves_of(column.read())) if sources else ():
             compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
+    if is_empty:
+        return [Match(name, source, "all") for name, _ in compared for source in earlier_of(name)]
     return [
         match
         for output in compared.values()
         for match in output.matches([other for other in loaded if other not in output.sources])
     ]
+
+
+def _changes(rows: Any) -> Any:
+    """A mask of the rows that differ from the one before."""
+    return np.append(arr=True, values=rows[1:] != rows[:-1])
 
 
 def _some_places(mask: Any) -> Any:

@@ -253,7 +253,15 @@ def has_any(cells: Any, texts: Any) -> bool:
         with contextlib.suppress(pa.ArrowException):
             wanted = texts.filter(pc.match_substring_regex(texts, form)).cast(common)
             return bool(len(wanted) and pc.any(pc.is_in(cells.cast(common, safe=False), wanted)).as_py())
-    return bool(pc.any(pc.is_in(spelled(cells), texts)).as_py())
+    return bool(pc.any(pc.is_in(spelled(without_repeats(cells)), texts)).as_py())
+
+
+def without_repeats(cells: Any) -> Any:
+    """The distinct values of a leaf of texts that seems to have few; otherwise the leaf."""
+    if cells.type not in (pa.string(), pa.large_string()):
+        return cells
+    head = cells.slice(0, _HASHED_TOGETHER)
+    return pa.chunked_array([pc.unique(cells)]) if 2 * len(pc.unique(head)) < len(head) else cells
 
 
 def sample_of(cells: Any, size: int) -> Any:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import dagster as dg
+import deltalake
 import duckdb
 import pandas as pd
 import pyarrow as pa
@@ -126,6 +127,28 @@ def test_a_declared_source_and_an_aggregate_need_one_intent(north, caplog):
     )
     assert len(north.comity("why", "once")["intents"]) == 2
     assert "holds" not in caplog.text
+
+
+@pytest.mark.usefixtures("north")
+@pytest.mark.parametrize("asset", ["out/daily", "own/by_name"])
+def test_an_empty_table_has_the_copies_of_the_run_before(asset):
+    columns = export(asset).versions[0].columns
+    assert export(asset, lambda table: renamed(table[:0])).versions[0].columns == columns
+    assert "contact" in export(asset, lambda table: table.assign(contact="desk")).versions[0].columns
+    assert set(stored(asset).contact) == {"desk"}
+
+
+@pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
+def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
+    def append(table):
+        deltalake.write_deltalake("lake", table, mode="append")
+
+    append(renamed(PEOPLE))
+    asset = comity.Asset(name, columns=columns, load=lambda: deltalake.DeltaTable("lake"), save=append)
+    for rows in (40, 0):
+        with pytest.raises(comity.StepRefused, match="contact"):
+            export(asset, lambda table, rows=rows: renamed(table[:rows]))
+    assert "contact" in north.says("node", "prune", "--snapshots", "lake", "--asset", name, status=1)
 
 
 def test_a_copy_is_replaced_like_its_source(north):
@@ -309,6 +332,8 @@ def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, mon
         copy("out/sealed", "own/opened")
         assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
         north.says("audit", "--out", "report")
+        for words in ("Withheld columns: contact, email.", "contact as a copy of email"):
+            assert words in Path("report/decisions.jsonl").read_text()
         command_line.comity("verify", "report", "--roots", "report/roots.toml")
 
 

@@ -30,6 +30,7 @@ from comity.steps.lakes.searching import Search
 from comity.steps.storage.port import LAKE_TABLE
 
 if TYPE_CHECKING:
+    from comity.node.client.reason_answers import ReasonIntent
     from comity.node.client.version_answers import MadeVersion
 
 _RECORD_IT: Final = "run `comity adopt`, or append an empty table with `comity.step`"
@@ -46,11 +47,13 @@ def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool)
     with _library_errors(name), work("reading the table", as_json=at.as_json):
         history = opened()
         old, is_recorded = history.old_files(), _is_recorded(history, versions)
-    if is_recorded and versions[0]["columns"]:
+    names = _withheld_copies(at.hand().reader(), asset, versions)
+    recorded = versions[0]["columns"] if versions else []
+    if is_recorded and recorded:
         # The record lacks the columns that were withheld as copies, or by a class of the definition.
-        keys = {column_key(column_spelled(column)) for column in history.lake.schema.names}
-        lacking = b"".join(keys.difference(map(column_key, versions[0]["columns"]))).hex()
-        permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
+        names += map(column_spelled, history.lake.schema.names)
+    lacking = b"".join(set(map(column_key, names)).difference(map(column_key, recorded))).hex()
+    permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
     value: dict[str, Any] = {
         "table": history.lake.location,
         "recorded": is_recorded,
@@ -99,6 +102,28 @@ def _newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:
         newest = max(answer["partitions"], key=itemgetter("made_at"))
         answer = client.lineage(asset, newest["partition"])
     return list(answer["actuations"])
+
+
+def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]) -> list[str]:
+    """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
+    partition = versions[0]["partition"] if versions else ""
+    slot = f"{asset}@{partition}" if partition else asset
+    intents = client.why(slot)["intents"]
+    copies = {(copy["asset"], copy["column"]) for intent in intents for copy in intent["column_copies"]}
+    return [
+        column_spelled(column)
+        for owner, column in copies
+        if asset in (owner, owner.partition("/")[2])
+        if any(_withholds(intent, owner, column) for intent in client.why(slot, column)["intents"])
+    ]
+
+
+def _withholds(intent: ReasonIntent, asset: str, column: str) -> bool:
+    if intent["classes_withheld"]:
+        return True
+    outputs = intent["decision"]["outputs"] if intent["decision"] else ()
+    lists = (output["columns"] for output in outputs if output["asset"] == asset)
+    return any(column not in columns for columns in lists if columns)
 
 
 def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[PermittedOutput]:

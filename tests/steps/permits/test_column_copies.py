@@ -154,7 +154,8 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
 @pytest.mark.parametrize("short", [0, N])
 def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
     monkeypatch.setattr(column_copies, "CODES_MAX", short)
-    assert not compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name]))
+    warned = {("email", "doubtful")} if name == "email" else set()
+    assert compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name])) == warned
 
 
 def test_a_column_without_the_class_excuses_only_its_own_values():
@@ -252,7 +253,7 @@ def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_ma
     email, name, mobile, _ = columns = list(loaded.columns.values())
     assert bool(name.unhashed) == bool(cells_max)
     copies = matches(columns_computed(frame[["name", "twin"]]), columns, lambda _: [email, mobile])
-    assert [(match.column, match.source) for match in copies] == [("name", email)]
+    assert [(match.column, match.source) for match in copies if match.extent == "all"] == [("name", email)]
 
 
 @seed(1)
