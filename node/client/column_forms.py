@@ -42,6 +42,9 @@ class ComparedClass:
     """The keys of the output's columns that have the class already, or that a policy calls plain."""
     upgrade: str = ""
     """If the coalition's edition knows no copies: how to upgrade it. The step then only warns."""
+    plain: list[str] = field(default_factory=list[str])
+    """The keys of the columns that a policy exempts from a replacement. It lists masked columns as plain, too, so the
+    step warns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,7 @@ class ComparedColumns:
     is_in_inputs: bool = False
     """Whether an input that has a record may have one of these columns."""
     earlier: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
-    """The copies that recent runs have found in the outputs. A table without rows shows none."""
+    """The copies that recent runs have found in the outputs. A small table cannot show them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,7 +62,7 @@ name = "operations"
 _NAMES: Final = f"""\
 # These columns are personal in every `outgoing` asset. Add your own names, such as "diagnosis". Letter case does not
 # count, and "*email" matches each name whose last word is email: Email, contact_email, contactEmail.
-# If an earlier step renames such a column, also name it in the `column_classes` of its source's entry.
+# If an earlier step renames such a column, list it below [column_classes.internal], too.
 [column_classes.outgoing]
 personal = [
 {fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")},

@@ -89,8 +89,8 @@ def _of_output(
         column_key(column_spelled(name)) for term in replacements for name in columns_of(term.parameters)
     }
     if replaced:
-        settled = replaced | plain_keys(governance, asset, (REPLACED, asset))
-        yield ComparedClass(REPLACED, {ANY_INPUT: _in_hex(replaced)}, _in_hex(settled), upgrade)
+        plain = _in_hex(plain_keys(governance, asset, (REPLACED, asset)))
+        yield ComparedClass(REPLACED, {ANY_INPUT: _in_hex(replaced)}, _in_hex(replaced), upgrade, plain)
 
 
 def _classes_read(

@@ -140,8 +140,16 @@ class Comparison:
 
     def _counted(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
         """The copy that a match stands for; None if it only gives a warning."""
+        classes = [compared for compared in classes if _key(match.column) not in compared.plain]
         counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
         copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
+        if not classes:
+            if copy.is_whole:
+                self._client.warn(
+                    f"{copy.in_words()} in {asset}, and is NOT masked, because the policy lists it as plain. To mask"
+                    f" it, name `{copy.column}` in the rule."
+                )
+            return None
         if match.extent == "doubtful":
             cure = "name it in the masking rule" if REPLACED in counted else "declare its source"
             self._client.warn(

@@ -223,12 +223,16 @@ class OutputColumn:
             zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
         )
 
-    def matches(self, others: Sequence[InputColumn]) -> Iterator[Match]:
+    def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
         """The sources of the column's values. `others` are the input columns from which it would get no new class."""
         shared = {source: mask for source in self.sources if (mask := source.has(self.distinct)).any()}
         whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
+        if not len(self.rows) + self._other_values:
+            yield from (Match(self.name, source, "all") for source in earlier if not source.distinct)
         for source, mask in whole.items():
-            if extent := self._as_copy(source, mask, others):
+            if source in earlier and self._is_still_copy(mask, others):
+                yield Match(self.name, source, "all")
+            elif extent := self._as_copy(source, mask, others):
                 yield Match(self.name, source, extent)
         parts = (
             {}
@@ -245,6 +249,12 @@ class OutputColumn:
             for source in dict.fromkeys(self._in_prose)
             if source not in whole
         )
+
+    def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
+        """Judge a column that was a copy before. Another column may have a few of its values by chance."""
+        if mask.sum() < chance.SEVERAL:
+            return True
+        return bool(self._unexplained(mask, others).any())
 
     def _as_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
@@ -336,7 +346,7 @@ def matches(
 
     Args:
         sources_of: gives the columns that a name may copy.
-        earlier_of: gives those of them that it has copied before. They count if the output has no rows.
+        earlier_of: gives those of them that it has copied before. They need no new evidence.
     """
     compared: dict[tuple[str, int], OutputColumn] = {}
     is_empty = True
@@ -350,7 +360,9 @@ def matches(
     return [
         match
         for output in compared.values()
-        for match in output.matches([other for other in loaded if other not in output.sources])
+        for match in output.matches(
+            [other for other in loaded if other not in output.sources], earlier_of(output.name)
+        )
     ]
 
 

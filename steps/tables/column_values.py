@@ -222,6 +222,9 @@ def _as_texts(cells: Any) -> Any:
     """A column whose cast to text spells equal values alike: `3.0` as `3`, and midnight as its date."""
     kind = cells.type
     if pa.types.is_timestamp(kind):
+        local = pc.local_timestamp(cells) if kind.tz else None
+        if local is not None and pc.floor_temporal(local, unit="day").equals(local):
+            cells = local
         cells = cells.cast(pa.timestamp("us"), safe=False)
         if (days := cells.cast(pa.date32())).cast(cells.type).equals(cells):
             return days

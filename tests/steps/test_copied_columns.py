@@ -36,6 +36,7 @@ ENTRIES = {
     "*/out/other_class": 'released\ncolumns = { contact = "channel", days = "plain" }',
     "*/out/wildcard": 'released\ncolumn_classes = { identifier = ["*email"] }',
     "*/out/**": "released",
+    "*/own/listed": 'internal\ncolumns = { contact = "plain", days = "plain" }',
     "*/own/**": "internal",
 }
 MASKED = '@mode("restrict") @reason("masked") @obliges("{}")'
@@ -43,6 +44,7 @@ RULES = (
     NO_NAMES
     + on("own/by_name", MASKED.format("fixed(columns=email, value=hidden)"))
     + on("own/by_class", MASKED.format("pseudonym(class=identifier)"))
+    + on("own/listed", MASKED.format("pseudonym(columns=email)"))
     + on("out/approved", DEFERRED, APPROVED)
 )
 
@@ -143,12 +145,26 @@ def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north,
     def append(table):
         deltalake.write_deltalake("lake", table, mode="append")
 
-    append(renamed(PEOPLE))
     asset = comity.Asset(name, columns=columns, load=lambda: deltalake.DeltaTable("lake"), save=append)
+    make(asset, renamed(PEOPLE))
     for rows in (40, 0):
         with pytest.raises(comity.StepRefused, match="contact"):
             export(asset, lambda table, rows=rows: renamed(table[:rows]))
     assert "contact" in north.says("node", "prune", "--snapshots", "lake", "--asset", name, status=1)
+
+
+@pytest.mark.usefixtures("north")
+def test_a_day_with_one_short_value_or_none_keeps_its_copy():
+    export("out/small")
+    for value in ("ada", None):
+        make("patients", pd.DataFrame({"email": pd.array([value], "string"), "days": [1]}))
+        assert export("out/small").versions[0].columns == ("days",)
+
+
+@pytest.mark.usefixtures("north")
+def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(caplog):
+    export("own/listed")
+    assert "is NOT masked" in caplog.text
 
 
 def test_a_copy_is_replaced_like_its_source(north):

@@ -47,12 +47,13 @@ def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool)
     with _library_errors(name), work("reading the table", as_json=at.as_json):
         history = opened()
         old, is_recorded = history.old_files(), _is_recorded(history, versions)
-    names = _withheld_copies(at.hand().reader(), asset, versions)
+    keys = set(map(column_key, _withheld_copies(at.hand().reader(), asset, versions)))
     recorded = versions[0]["columns"] if versions else []
     if is_recorded and recorded:
         # The record lacks the columns that were withheld as copies, or by a class of the definition.
-        names += map(column_spelled, history.lake.schema.names)
-    lacking = b"".join(set(map(column_key, names)).difference(map(column_key, recorded))).hex()
+        in_table = {column_key(column_spelled(column)) for column in history.lake.schema.names}
+        keys |= in_table.difference(map(column_key, recorded))
+    lacking = b"".join(keys).hex()
     permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
     value: dict[str, Any] = {
         "table": history.lake.location,
@@ -108,7 +109,9 @@ def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]
     """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
-    intents = client.why(slot)["intents"]
+    since = versions[0]["made_at"] if versions else 0
+    # An earlier intent may be under a policy that no longer holds.
+    intents = [intent for intent in client.why(slot)["intents"] if intent["intent"]["at"] >= since]
     copies = {(copy["asset"], copy["column"]) for intent in intents for copy in intent["column_copies"]}
     return [
         column_spelled(column)

@@ -95,6 +95,7 @@ COPIES = {
     "numbers as text": ("phone", SOME.phone.astype(float).astype(str)),
     "decimals": ("balance", [Decimal(f"{value:.2f}") for value in SOME.balance]),
     "dates": ("born", SOME.born.dt.date),
+    "dates with a zone": ("born", SOME.born.dt.tz_localize("Etc/GMT-1")),
     "dates as text": ("born", SOME.born.astype(str)),
     "lists": ("email", PEOPLE.groupby("sex").email.agg(list).tolist()),
     "fields": ("email", [{"to": address, "n": 0.5} for address in SOME.email]),
