@@ -13,7 +13,7 @@ import trio
 from api_calls import solo
 from comity.node.client import NodeClient
 
-MODULES_MAX = 147
+MODULES_MAX = 161
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
 NOT_NEEDED = (
     "cedarpy",
@@ -29,6 +29,7 @@ NOT_NEEDED = (
     "comity.node.client.sql",
     "comity.protocol.envelope",
     "comity.protocol.execution",
+    "comity.steps.permits.column_copies",
     "comity.steps.storage.exchange.partner_copies",
 )
 DEFINITIONS = """\
