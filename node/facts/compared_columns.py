@@ -58,7 +58,7 @@ def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
 
 def _last_copies(core: Core, asset: str) -> list[ColumnCopy]:
     for intent in core.store.asking(
-        core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS
+        core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS, by_arrival=True
     ):
         if copies := [copy for copy in state_of(core, intent).column_copies if copy.asset == asset]:
             return copies

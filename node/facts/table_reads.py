@@ -8,7 +8,11 @@ from comity.node.facts.assets import asset_id, governs, named_here
 
 
 def undeclared_assets(core: Core, form: TableReadForm) -> TableReadAnswer:
-    """The assets in a table that a step has to declare before it reads the table. Audit mode requires none."""
+    """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
+
+    Raises:
+        Refused: a damaged coalition may govern the table.
+    """
     observed, outputs = core.observed(), [asset_id(core, name) for name in form.outputs]
     if all(map(observed.covers, outputs)):
         return TableReadAnswer([])
@@ -17,6 +21,7 @@ def undeclared_assets(core: Core, form: TableReadForm) -> TableReadAnswer:
     if declared.intersection(assets):
         return TableReadAnswer([])
     enforced = [asset for asset in assets if not observed.covers(asset)]
+    core.coalitions.require_open(enforced)
     coalitions = core.coalitions.present()
     governed = [asset for asset in enforced if any(governs(coalition, asset) for coalition in coalitions)]
     return TableReadAnswer([named_here(core, asset) for asset in governed])

@@ -320,10 +320,12 @@ class Store(Database):
         since: int = 0,
         before: tuple[int, bytes] | None = None,
         limit: int = QUERY_ROWS_MAX,
+        by_arrival: bool = False,
     ) -> list[bytes]:
         """Ids of all members' intents for an asset or of a run, in the order of `of_kind`. A limit of -1 is none.
 
         An intent for several partitions counts for each `partition` from its first to its last.
+        With `by_arrival`, the last intent of a second comes first. `before` cannot continue that order.
         """
         given, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
@@ -332,9 +334,8 @@ class Store(Database):
             conditions.append("at <= :at AND (at, id) < (:at, :id)")
         at, last = before or (None, None)
         values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
-        return [
-            row[0] for row in self._matching(statements.ASKING, given, *conditions, **values, limit=limit)
-        ]
+        statement = statements.ASKING_BY_ARRIVAL if by_arrival else statements.ASKING
+        return [row[0] for row in self._matching(statement, given, *conditions, **values, limit=limit)]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
         """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""

@@ -81,6 +81,7 @@ ASKING: Final = """
 SELECT DISTINCT id FROM outputs CROSS JOIN records USING (row, at, member)
 WHERE coalition = :coalition AND at >= :since{} ORDER BY at DESC, id DESC LIMIT :limit
 """
+ASKING_BY_ARRIVAL: Final = ASKING.replace("id DESC", "row DESC")
 RUNS_ASKING: Final = """
 SELECT DISTINCT run FROM outputs CROSS JOIN records USING (row)
 WHERE run >= :first AND run < :last AND coalition = :coalition ORDER BY run LIMIT :limit

@@ -371,7 +371,9 @@ def _newest_asking(core: Core, asset: str, partition: str | None) -> set[bytes]:
     """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
     limit = OF_ASSET_MAX if partition is None else -1
     candidates = chain.from_iterable(
-        core.store.asking(core.coalition, asset=asset, partition=partition, member=member, limit=limit)
+        core.store.asking(
+            core.coalition, asset=asset, partition=partition, member=member, limit=limit, by_arrival=True
+        )
         for member in (core.identity.member, None)
     )
     newest: set[bytes] = set()

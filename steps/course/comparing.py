@@ -96,7 +96,7 @@ class Comparison:
         It warns of columns that may be copies, and of copies that an edition does not count.
         """
         from comity.steps.permits.column_copies import matches
-        from comity.steps.tables.column_values import columns_computed
+        from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
 
         classed, loaded = (
             self._classed(output.asset),
@@ -117,7 +117,7 @@ class Comparison:
 
         @cache
         def lacking(name: str) -> dict[InputColumn, list[ComparedClass]]:
-            if not allowed_names([name], output, any_case):
+            if name != UNNAMED_INDEX and not allowed_names([name], output, any_case):
                 return {}
             return {
                 source: classes
@@ -133,6 +133,9 @@ class Comparison:
                 classes, is_whole = sorted({*copy.classes, *other.classes}), copy.is_whole or other.is_whole
                 copies[copy.column, copy.source] = replace(copy, classes=classes, is_whole=is_whole)
         new = [copies[names] for names in sorted(copies)]
+        for copy in (copy for copy in new if copy.column == UNNAMED_INDEX):
+            text = f"the index holds the values of `{copy.source}`. Name it, or remove it with reset_index(drop=True)"
+            raise unwritable("column_copied", text, column=copy.column, source=copy.source)
         require_apart(output, new, by_source=True)
         for copy in (copy for copy in (*self.copies, *new) if copy.asset == output.asset):
             self._client.warn(f"{copy.in_words()} in {copy.asset}, so the same rules apply to it.")

@@ -379,15 +379,13 @@ class Course:
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
 
-    def record_kept(
-        self, contents: Mapping[Slot, Measured], restricted: Restricted | None = None
-    ) -> list[NewVersion]:
+    def record_kept(self, contents: Mapping[Slot, Measured]) -> list[NewVersion]:
         """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
         new = [
             NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
             for slot, content in contents.items()
         ]
-        self.record_in_place(new, restricted)
+        self.record_in_place(new, None)
         return new
 
     def record_in_place(self, new: Sequence[NewVersion], restricted: Restricted | None) -> None:

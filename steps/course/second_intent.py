@@ -94,5 +94,10 @@ def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
     return not _demands(before) <= _demands(output)
 
 
-def _demands(output: PermittedOutput) -> set[tuple[str, str]]:
-    return {(term.code, name) for term in output.obligations for name in columns_of(term.parameters)}
+def _demands(output: PermittedOutput) -> set[tuple[object, ...]]:
+    """Each obligation with its parameters, once for each of its columns."""
+    return {
+        (term.code, column, *sorted(pair for pair in term.parameters.items() if pair[0] != "columns"))
+        for term in output.obligations
+        for column in columns_of(term.parameters) or [""]
+    }

@@ -115,12 +115,7 @@ def _next_numbers(values: Sequence[str]) -> list[str]:
     step = Decimal(math.gcd(_ROUND, *(int(Decimal(value).scaleb(places)) for value in values))).scaleb(
         -places
     )
-    return [_like(Decimal(value) + move, value) for value in values for move in (step, -step)]
-
-
-def _like(number: Decimal, value: str) -> str:
-    """A number with the zeros in front that a value has."""
-    return f"{number.normalize():f}".zfill(len(value) if value.isdecimal() and value[0] == "0" else 0)
+    return [f"{(Decimal(value) + move).normalize():f}" for value in values for move in (step, -step)]
 
 
 def _next_dates(values: Sequence[str]) -> list[str]:

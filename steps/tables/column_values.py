@@ -24,6 +24,8 @@ from comity.steps.tables.seen_tables import Seen, array_of, columns_in, is_colum
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
+UNNAMED_INDEX: Final = "(index)"
+"""Stands for an index of pandas without a name. A project's own store may keep it, and no permit can name it."""
 _HASHED_TOGETHER: Final = 16_384
 """So many texts stay in the cache of the processor."""
 _WORD: Final = 8
@@ -52,10 +54,7 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
     kind = kind_of_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):
         frame: Any = pd.DataFrame(value)
-        levels = (
-            frame.index.get_level_values(at) for at, name in enumerate(frame.index.names) if name is not None
-        )
-        for cells in (*map(pd.Series, levels), *(cells for _, cells in frame.items())):
+        for cells in (*_index_levels(frame.index), *(cells for _, cells in frame.items())):
             yield Column(
                 str(cells.name), len(frame), partial(_of_pandas, cells.copy() if unchanging else cells)
             )
@@ -72,6 +71,15 @@ def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Colum
     elif value.__class__ in (dict, list, tuple) and columns_in(value):
         for part in value if any(map(is_table, value)) else [_frame_of(value)]:
             yield from columns_in_memory(part, unchanging=unchanging)
+
+
+def _index_levels(index: Any) -> Iterator[Any]:
+    """The levels of an index as columns, except for row numbers."""
+    for level in map(index.get_level_values, range(index.nlevels)):
+        if level.name is not None:
+            yield pd.Series(level)
+        elif not pd.api.types.is_integer_dtype(level):
+            yield pd.Series(level, name=UNNAMED_INDEX)
 
 
 def _has_parts(value: Any) -> bool:

@@ -15,8 +15,9 @@ import pytest
 import comity
 import command_line
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client import NodeError
+from comity.node.client import NodeError, PermittedOutput, TermForm
 from comity.protocol.editions import Edition
+from comity.steps.course.second_intent import _is_wider
 from scripted import _CODE, NO_NAMES, copy, files, make
 from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
 
@@ -162,8 +163,34 @@ def test_a_day_with_one_short_value_or_none_keeps_its_copy():
 
 
 @pytest.mark.usefixtures("north")
-def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(caplog):
+@pytest.mark.parametrize("columns", [None, ["days"]])
+def test_a_copy_in_an_index_without_a_name_is_refused(columns):
+    saved = []
+    asset = comity.Asset("out/indexed", columns=columns, load=lambda: saved[-1], save=saved.append)
+    with pytest.raises(comity.StepRefused, match="the index holds the values of `email`"):
+        export(asset, lambda table: table.set_index("email").rename_axis(None))
+    assert not saved
+
+
+def test_a_second_permit_with_a_lower_threshold_is_wider():
+    def permit(least):
+        terms = [TermForm("min_count", {"column": "n", "at_least": least})]
+        return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
+
+    assert [_is_wider(permit(least), permit(5)) for least in (5, 2)] == [False, True]
+
+
+def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
+    make("own/raw", renamed(PEOPLE))
+    copy("own/raw", "out/wildcard")
+    assert "may remain under another name" in north.says("why", "out/wildcard.email")
+    export("out/wildcard")
+    assert "may remain" not in north.says("why", "out/wildcard.email")
+
+
+def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, caplog):
     export("own/listed")
+    assert "without a column email to mask" in north.says("why", "own/listed")
     assert "is NOT masked" in caplog.text
 
 
@@ -172,6 +199,8 @@ def test_a_copy_is_replaced_like_its_source(north):
         export("own/by_name", change)
         assert set(stored("own/by_name").contact) == {"hidden"}
     assert "was masked" in north.says("why", "own/by_name.contact")
+    export("own/by_name")
+    assert f"has no column email. {WORDS}" in north.says("why", "own/by_name.email")
     verified(north, "own/by_name")
     export(
         comity.Asset("own/by_class", columns=["email", "contact"]),
@@ -233,6 +262,14 @@ def test_the_record_names_the_version_that_was_read_although_a_newer_one_has_com
     read = north.version("patients")["actuation"]
     export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
     assert north.version("out/late")["inputs"] == [read]
+
+
+def test_why_has_the_last_intent_of_a_second(north):
+    for _ in range(8):
+        step = export("out/often")
+        newest = north.bridge.submit_step(north.form("out/often", "patients")).intent
+        told = {row["intent"]["intent"] for row in north.reader().why("out/often")["intents"]}
+        assert {step.intent, newest} <= told
 
 
 def test_only_the_same_work_can_follow_an_intent(north):

@@ -318,6 +318,7 @@ class MemoryStore:
         since: int = 0,
         before: tuple[int, bytes] | None = None,
         limit: int = QUERY_ROWS_MAX,
+        by_arrival: bool = False,
     ) -> list[bytes]:
         places = {
             row.row
@@ -325,7 +326,8 @@ class MemoryStore:
             if run in (None, row.run) and member in (None, row.member) and row.at >= since
             if partition is None or row.first_partition <= partition <= row.last_partition
         }
-        found = sorted(((each.at, each.id) for each in self._after(places, 0, coalition)), reverse=True)
+        found = [(each.at, each.id) for each in self._after(places, 0, coalition)]
+        found = sorted(found, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
         return [each[1] for each in found if before is None or each < before][: None if limit < 0 else limit]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:

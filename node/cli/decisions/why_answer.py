@@ -53,6 +53,7 @@ _UNWRITTEN: Final = {
 }
 _UNSEEN: Final = "Comity has not seen the columns of this version."
 _CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
+_NOT_READ: Final = "No record of an input names this column, so its values may remain under another name."
 _FATES: Final = {
     DROPPED: "drops",
     "masked": "masks",
@@ -112,7 +113,7 @@ def _of_asset(verdict: Verdict) -> str:
         said = _because(f"{name} was written{limits}", reasons)
     else:
         said = _because(f"{name} was permitted{limits}, and written", reasons) + f" {_UNSEEN}"
-    return " ".join((said, *(sentence for _, sentence in verdict.copies), *verdict.notes))
+    return " ".join((said, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
 
 
 def _limits(effects: Iterable[Effect]) -> str:
@@ -149,6 +150,7 @@ def _of_column(verdict: Verdict, column: str) -> str:
     fate = next((each.fate for each in _strictest(about)), "")
     reasons = [reason for each in about if each.fate == fate for reason in each.reasons]
     is_declared = not verdict.declared or key in {each.casefold() for each in verdict.declared}
+    copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     if not verdict.columns:
         if fate:
             said = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
@@ -170,8 +172,12 @@ def _of_column(verdict: Verdict, column: str) -> str:
         # No record says whether the step returned a column that its permit drops.
         became = "is withheld" if fate == DROPPED else f"was {fate}"
         said = _because(f"The column {name} of {asset} {became}", reasons)
+        is_unread = key not in map(str.casefold, verdict.withheld)
+        said += f" {_NOT_READ}" if fate == DROPPED and is_unread else ""
     elif key in {each.casefold() for each in verdict.columns}:
         said = f"The column {name} of {asset} was kept."
+    elif copies:
+        said = f"{asset} has no column {name}."
     else:
         cause = "no rule drops it, so an input lacks it or the step left it out"
         if not verdict.declared and verdict.effects:
@@ -179,7 +185,6 @@ def _of_column(verdict: Verdict, column: str) -> str:
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else "neither the definition nor a policy names it"
         said = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
-    copies = (sentence for copy, sentence in verdict.copies if copy.casefold() == key)
     return " ".join(
         (said, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
     )

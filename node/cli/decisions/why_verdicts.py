@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.cli.decisions.intent_words import MODES, because, cannot_begin, declared_for
 from comity.node.cli.terminal.words import slot_of, term
+from comity.node.messages.escaping import named
 from comity.protocol.spelling import column_as_written
 from comity.protocol.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
 
@@ -78,7 +79,8 @@ class Verdict:
         columns: the columns that the record of the write names.
         is_checked: whether the step has written its table by itself, and Comity has only checked it.
         notes: further sentences.
-        copies: the columns that hold values of an input's column, each with the sentence that says so.
+        copies: the copies of input columns, and their sources, each with the sentence that names both.
+        withheld: the columns that the record of the write shows to be withheld.
     """
 
     asset: str
@@ -95,6 +97,7 @@ class Verdict:
     notes: tuple[str, ...] = ()
     generation: int = 0
     copies: tuple[tuple[str, str], ...] = ()
+    withheld: tuple[str, ...] = ()
 
 
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
@@ -277,7 +280,9 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
     copies = (copy for copy in each.get("column_copies", ()) if copy["asset"] == asset)
-    sentences = tuple((copy["column"], f"{copy['message']}.") for copy in copies)
+    sentences = tuple(
+        (name, f"{copy['message']}.") for copy in copies for name in (copy["column"], copy["source"])
+    )
     verdict = replace(verdict, generation=max(wanted, default=0), copies=sentences)
     if version is None and asked["standing"] in _UNDECIDED:
         causes = [_reason(one) for one in asked["causes"] if one["mode"] != "restrict"]
@@ -302,6 +307,7 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         effects=effects,
         declared=tuple(declared_for(asked, output)),
         columns=tuple(version["columns"] if version else ()),
+        withheld=tuple(version["columns_withheld"] if version else ()),
         is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
@@ -370,9 +376,11 @@ def _effects(
         if obligation["code"] in _ROW_FILTERS:
             yield Effect("with a row filter", "", _reasons(_obliging(each, causes, obligation, "")))
         for name in columns_of(obligation["parameters"]) if obligation["code"] in _REPLACED else ():
+            reasons = _reasons(_obliging(each, causes, obligation, name))
             if not has or name.casefold() in has:
-                reasons = _reasons(_obliging(each, causes, obligation, name))
                 yield Effect(_REPLACED[obligation["code"]], name, reasons)
+            elif name not in (*dropped, *(copy["source"] for copy in each.get("column_copies", ()))):
+                yield Effect(f"without a column {named(name)} to mask", "", reasons)
 
 
 def _obliging(
