@@ -1,0 +1,189 @@
+"""A report arrives as a zip file, from any program. A zip file that programs could unpack differently is refused."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import stat
+import struct
+import tempfile
+import zlib
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile, ZipInfo
+
+import pytest
+
+from comity.node.audit import zipped
+from comity.node.audit.zipped import OUTSIDE, is_zip, unpacked
+from comity.protocol.errors import ConfigError, DecodeError
+
+pytestmark = pytest.mark.filterwarnings("ignore:Duplicate name")
+REPORT = {"statement.json": b"{}\n", "report.html": b"<p>\r\n" * 50, "log/1.ids": bytes(range(64))}
+
+
+class Stream(io.BytesIO):
+    """Makes `ZipFile` write the sizes after the data, as Finder does."""
+
+    def seek(self, *_):
+        raise OSError
+
+
+def zip_of(*others, prefix="may/", separator="/", buffer=io.BytesIO, listed=None) -> bytes:
+    with ZipFile(data := buffer(), "w", ZIP_DEFLATED) as archive:
+        for name, content in REPORT.items():
+            archive.writestr(ZipInfo((prefix + name).replace("/", separator)), content, ZIP_DEFLATED)
+        for other in others:
+            archive.writestr(ZipInfo(other), b"")
+        if listed:
+            listed(archive.filelist)
+    return data.getvalue()
+
+
+def listed_with(**fields) -> bytes:
+    def change(entries):
+        for name, value in fields.items():
+            setattr(entries[-1], name, value)
+
+    return zip_of("may/ü", listed=change)
+
+
+def second_name(name: str) -> bytes:
+    field = struct.pack("<BL", 1, zlib.crc32("may/ü".encode())) + name.encode()
+    return listed_with(extra=struct.pack("<HH", 0x7075, len(field)) + field)
+
+
+@pytest.fixture
+def unpack(tmp_path, monkeypatch):
+    """Returns the files of a zip file. Nothing may stay behind."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    def contents(data: bytes) -> dict[str, bytes]:
+        (tmp_path / "sent").write_bytes(data)
+        with unpacked(tmp_path / "sent") as folder:
+            files = filter(Path.is_file, folder.rglob("*"))
+            return {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}
+
+    yield contents
+    assert list(tmp_path.iterdir()) == [tmp_path / "sent"]
+
+
+def test_other_paths_are_yielded_themselves(tmp_path):
+    (tmp_path / "bundle.zip").write_bytes(b"\x85" + zip_of())
+    os.mkfifo(tmp_path / "pipe")
+    for path in (tmp_path, tmp_path / "bundle.zip", tmp_path / "missing", tmp_path / "pipe"):
+        with unpacked(path) as same:
+            assert (same, is_zip(path)) == (path, False)
+
+
+def test_an_error_of_the_caller_passes_unchanged(tmp_path):
+    (tmp_path / "sent").write_bytes(zip_of())
+    with pytest.raises(EOFError), unpacked(tmp_path / "sent") as folder:
+        raise EOFError
+    assert not folder.exists()
+
+
+SENT = {
+    "top": zip_of("/", prefix=""),
+    "dot": zip_of("./", prefix="./"),
+    "nested": zip_of("home/", prefix="home/Prüfung 10:30/may/"),
+    "PowerShell": zip_of("may\\log\\", separator="\\"),
+    "Finder": zip_of("may/.DS_Store", "__MACOSX/._may", "__MACOSX/may/._report.html", buffer=Stream),
+}
+
+
+@pytest.mark.parametrize("program", SENT)
+def test_the_report_is_unpacked(unpack, program):
+    assert unpack(SENT[program]) == REPORT
+
+
+def test_foreign_files_stay_visible(unpack):
+    data = zip_of("read me.html", "__MACOSX/a.html", "may/a/b/XX").replace(b"XX", "é".encode())
+    assert unpack(data).keys() - REPORT == {f"{OUTSIDE}/read me.html", f"{OUTSIDE}/__MACOSX/a.html", "a/b/é"}
+    assert "ü" in unpack(second_name("may/ü"))
+
+
+@pytest.mark.parametrize(
+    ("problem", "names"),
+    [
+        ("leads out", ["../x", "may/../x", "may\\..\\x", "C:x", "c:\\x", "may/.. /x"]),
+        ("device", ["may/NUL", "may/com1.txt", "aux/x"]),
+        (
+            "collides",
+            ["may/report.html", "may/Report.HTML", "may/report.html. ", "may\\report.html", "MAY/x"],
+        ),
+        ("collides", ["may/log", "may/report.html/x", "may/./report.html", "may/re\u200cport.html", "."]),
+        ("Windows forbids", ["may/report.html::$DATA", "may/REPORT~1.HTM", "may/x.", "may/a\nb"]),
+        ("page outside", ["report.html", "june/REPORT.html", "__MACOSX/report.html", "may/log/report.html"]),
+        ("folders deep", ["a/" * 2_000 + "x"]),
+    ],
+)
+def test_unsafe_names_are_refused(unpack, problem, names):
+    for name in names:
+        with pytest.raises(DecodeError, match=f"sent: the entry .*{problem}"):
+            unpack(zip_of(name))
+
+
+def test_an_absolute_path_is_refused(unpack, tmp_path):
+    with pytest.raises(DecodeError, match="leads out"):
+        unpack(zip_of(str(tmp_path / "x")))
+
+
+@pytest.mark.parametrize(
+    ("data", "error", "problem"),
+    [
+        (b"PK\5\6" + bytes(18), ConfigError, "no statement.json"),
+        (zip_of("june/statement.json"), ConfigError, "several reports, such as june/ and may/"),
+        (listed_with(flag_bits=0x801), ConfigError, "encrypted"),
+        (listed_with(compress_type=ZIP_BZIP2), ConfigError, "another compression"),
+        (listed_with(file_size=2**40), ConfigError, "more than 68,719,476,736 bytes"),
+        (listed_with(file_size=2**30), ConfigError, "200 times"),
+        (listed_with(external_attr=stat.S_IFLNK << 16), DecodeError, "a link"),
+        (second_name("may/report.html"), DecodeError, "second name"),
+        (listed_with(CRC=1), DecodeError, "damaged"),
+        (listed_with(filename="may/.DS_Store"), DecodeError, "damaged"),
+        (zip_of("may/x", listed=list.pop), DecodeError, "damaged"),
+        (zip_of("may/x", listed=lambda entries: entries.pop(1)), DecodeError, "damaged"),
+        (zip_of()[:-30], DecodeError, "cut short"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_the_error_names_the_problem(unpack, data, error, problem):
+    with pytest.raises(error, match=problem):
+        unpack(data)
+
+
+@pytest.mark.parametrize("limit", ["ENTRIES_MAX", "DIRECTORY_BYTES_MAX"])
+def test_the_entries_are_limited(unpack, monkeypatch, limit):
+    monkeypatch.setattr(zipped, limit, 100)
+    with pytest.raises(ConfigError, match="than 100 "):
+        unpack(zip_of(*map(str, range(98))))
+
+
+def test_a_full_disk_is_named_before_anything_is_written(unpack, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10))
+    with pytest.raises(ConfigError, match="Set TMPDIR"):
+        unpack(zip_of())
+
+
+def test_a_small_report_may_have_any_ratio(unpack, monkeypatch):
+    monkeypatch.setitem(REPORT, "decisions.csv", b"," * 2**21)
+    assert unpack(zip_of()) == REPORT
+
+
+def test_a_damaged_zip_file_gives_an_error_or_the_same_report(unpack):
+    random, unharmed = Random(63), 0
+    for _ in range(400):
+        data = bytearray(random.choice(list(SENT.values())))
+        for _ in range(random.randint(1, 3)):
+            place = random.randrange(4, len(data))
+            data[place : place + random.choice((0, 1, 1, 1, 4))] = random.randbytes(random.choice((1, 1, 4)))
+        try:
+            contents = unpack(bytes(data))
+        except (ConfigError, DecodeError):
+            continue
+        assert contents == REPORT
+        unharmed += 1
+    assert unharmed
