@@ -40,6 +40,7 @@ class Seen(msgspec.Struct, frozen=True):
         own_store: whether a store of the project keeps the asset. A table there keeps its columns.
         unclassed: the declared columns that no policy lists, and that no class has reached.
         contacts: the columns whose values look personal, each with the kind of its values.
+        newest_run: the digest of the newest run's id, to know its retry after a restart of the node.
     """
 
     outcome: str
@@ -59,6 +60,7 @@ class Seen(msgspec.Struct, frozen=True):
     own_store: bool = False
     unclassed: list[str] = []
     contacts: dict[str, str] = {}
+    newest_run: bytes = b""
 
     @property
     def reason(self) -> str:

@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
@@ -218,23 +219,37 @@ def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
     """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
     out.print()
     out.print(", ".join(listed[0]["asset"] for listed in group))
-    told = ""
-    for same in zip(*group, strict=True):
-        each = same[0]
-        _say_reason(out, same)
-        if each["readers"]:
-            out.print(f"    these read it, and would not get that part either: {', '.join(each['readers'])}")
-        if not each["in_newest"]:
-            out.print("    this is resolved: the newest run does not have it")
-        elif each["outdated"]:
-            out.print(
-                "    the policy has changed since: run the step again to see how it would be decided now"
-            )
-        elif each["advice"] != told:
-            told = each["advice"]
-            out.print(f"    next: {visible_word(told)}")
-            for line in _together([one["command"] for one in same if one["command"]]):
-                out.print(f"      {line}")
+    # The node lists the worst outcome first, which is the outcome of the run.
+    reasons = sorted(zip(*group, strict=True), key=lambda same: not same[0]["in_newest"])
+    outcome = reasons[0][0]["outcome"]
+    current = [same for same in reasons if same[0]["in_newest"]] or reasons[:1]
+    leading = max((same for same in current if same[0]["outcome"] == outcome), key=_run_counts)
+    out.print(f"  {outcome}, {_runs(leading)}, {_period(leading)}")
+    for same in current:
+        prefix = "" if same[0]["outcome"] == outcome else f"also {same[0]['outcome']}: "
+        suffix = "" if _run_counts(same) == _run_counts(leading) else f" ({_frequency(same)})"
+        if message := same[0]["message"]:
+            out.print(f"    {prefix}{visible_word(message)}{suffix}")
+    _say_next(out, [entry for same in current for entry in same])
+    for same in reasons[len(current) :]:
+        because = f": {visible_word(same[0]['message'])}" if same[0]["message"] else ""
+        out.print(f"    earlier, {same[0]['outcome']}{because} ({_frequency(same)})")
+
+
+def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
+    """Print the readers and the advice of the newest run, without repeats."""
+    if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
+        out.print(f"    these read it, and would not get that part either: {', '.join(readers)}")
+    if entries[0]["outdated"]:
+        out.print("    the policy has changed since: run the step again to see how it would be decided now")
+    by_action: defaultdict[str, list[ObservationEntry]] = defaultdict(list)
+    for entry in filter(itemgetter("advice"), entries):
+        by_action[entry["advice"].partition(". ")[0]].append(entry)
+    for alike in by_action.values():
+        sentences = dict.fromkeys(sentence for entry in alike for sentence in entry["advice"].split(". "))
+        out.print(f"    next: {visible_word('. '.join(sentences))}")
+        for line in _together([entry["command"] for entry in alike if entry["command"]]):
+            out.print(f"      {line}")
 
 
 def _together(commands: Sequence[str]) -> list[str]:
@@ -244,13 +259,24 @@ def _together(commands: Sequence[str]) -> list[str]:
     return [_END + " ".join(names)] if names and len(names) == len(each) else each
 
 
-def _say_reason(out: Console, same: Sequence[ObservationEntry]) -> None:
-    each, most = same[0], max(entry["runs"] for entry in same)
-    least = min(entry["runs"] for entry in same)
-    runs = counted(most, "run") if least == most else f"{least} to {most} runs"
-    if len(same) == 1 and each["partitions"] > each["runs"]:
-        runs += f" of {each['partitions']} partitions"
+def _run_counts(same: Sequence[ObservationEntry]) -> list[int]:
+    return [entry["runs"] for entry in same]
+
+
+def _count(same: Sequence[ObservationEntry], noun: str) -> str:
+    least, most = min(_run_counts(same)), max(_run_counts(same))
+    return counted(most, noun) if least == most else f"{least} to {most} {noun}s"
+
+
+def _runs(same: Sequence[ObservationEntry]) -> str:
+    partitions = same[0]["partitions"] if len(same) == 1 else 0
+    return _count(same, "run") + (f" of {partitions} partitions" if partitions > same[0]["runs"] else "")
+
+
+def _frequency(same: Sequence[ObservationEntry]) -> str:
+    return f"seen {_count(same, 'time')}, {_period(same)}"
+
+
+def _period(same: Sequence[ObservationEntry]) -> str:
     first, last = min(entry["first"] for entry in same), max(entry["last"] for entry in same)
-    times = when(first) + (f" to {when(last)}" if last != first else "")
-    because = f": {visible_word(each['message'])}" if each["message"] else ""
-    out.print(f"  {each['outcome']}, {runs}, {times}{because}")
+    return when(first) + (f" to {when(last)}" if last != first else "")

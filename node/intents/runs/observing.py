@@ -44,6 +44,7 @@ from comity.node.store.rows import Observation
 from comity.protocol.encoding import encode
 from comity.protocol.execution import ClassJudgement, ItemClass
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.identifiers import sha256
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Mode, Outcome, union
 from comity.protocol.spelling import column_as_written
@@ -93,6 +94,7 @@ class Observer:
         now, noted, policy = core.clock.now(), core.clock.seconds(), policy_in_force(core)
         read = {asset_id(core, entry.asset) for entry in form.inputs}
         beside = sorted(name for name in read if (form.run, name) in self._counted)[:INPUTS_KEPT_MAX]
+        run_digest = sha256(form.run.encode())
         partitions = Counter(asset_id(core, output.asset) for output in form.outputs)
         with core.store.batch():
             _note_time(core, now)
@@ -102,6 +104,7 @@ class Observer:
                 for seen in reasons:
                     before = known.get(seen.reason, seen)
                     is_new = self._is_new(form.run, asset, seen.reason)
+                    is_new &= before.newest_run != run_digest
                     counted = msgspec.structs.replace(
                         seen,
                         runs=before.runs + is_new,
@@ -111,6 +114,7 @@ class Observer:
                         beside=beside,
                         read=sorted(read)[:INPUTS_KEPT_MAX],
                         policy=policy,
+                        newest_run=run_digest,
                     )
                     state = msgspec.json.encode(counted)
                     core.store.save_observation(Observation(asset, seen.reason, state, now))

@@ -249,6 +249,43 @@ async def test_runs_are_counted_and_neither_retries_nor_partitions(
     assert seen.said("runs", since=last + 5) == [1]
 
 
+async def test_a_retry_after_a_restart_of_the_node_is_the_same_run() -> None:
+    seen = Observing()
+    for run in ("run-1", "run-1", "run-2"):
+        seen.observer = Observer()
+        seen.note(form("plain/a", run=run))
+    assert seen.said("runs", "partitions") == [(2, 2)]
+
+
+async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
+    seen, out = Observing(), Console(width=2_000, markup=False, color_system=None)
+
+    def printed(asset: str) -> str:
+        with out.capture() as captured:
+            say_report(out, report(seen.core, asset))
+        assert all(message in captured.get() for message in seen.said("message", pattern=asset)), (
+            captured.get()
+        )
+        return captured.get()
+
+    released = form("released", "plain/a", outputs=[OutputForm("released")])
+    seen.note(form("plain/a"))
+    seen.note(released, reachable=())
+    autojump_clock.jump(10)
+    for step in (released, form("pooled", "released"), form("menu", "released", "pooled")):
+        seen.note(step)
+    for once in ("1 run", "restrict, 1 run", "these read it", "next:", "observe end", "earlier, held: "):
+        assert printed("released").count(once) == 1
+    for once in ("1 run", "refuse, 1 run", "also defer: ", "also restrict: "):
+        assert printed("menu").count(once) == 1
+    autojump_clock.jump(10)
+    seen.note(dataclasses.replace(released, run="run-2"))
+    autojump_clock.jump(10)
+    seen.note(dataclasses.replace(released, run="run-3"), reachable=())
+    assert "held, 2 runs" in printed("released")
+    assert "small_group (seen 3 times, " in printed("released")
+
+
 async def test_old_observations_go_and_times_without_a_node_are_named(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
