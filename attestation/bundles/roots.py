@@ -74,7 +74,7 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
             coalition.
     """
     try:
-        document = parse_toml(text, ROOTS_BYTES_MAX, source)
+        document = parse_toml(_from_utf16(text), ROOTS_BYTES_MAX, source)
     except ConfigError as exc:
         raise ConfigError(f"{exc}; is this {ROOTS}?") from exc
     document.require_kind(ROOTS)
@@ -82,6 +82,16 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
     if roots.epoch_number == 0 and roots.epoch != roots.coalition:
         raise document.error(("epoch",), "epoch 0 is the genesis, whose id is the id of the coalition")
     return roots
+
+
+def _from_utf16(text: str | bytes) -> str | bytes:
+    """Decode a file that `>` of Windows PowerShell wrote. Return any other text unchanged."""
+    if isinstance(text, str):
+        return text
+    try:
+        return text.decode("utf-16") if text.startswith((b"\xff\xfe", b"\xfe\xff")) else text
+    except UnicodeDecodeError:
+        return text
 
 
 def format_roots(roots: Roots) -> str:

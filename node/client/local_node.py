@@ -11,7 +11,6 @@ get into images. The folder has a home for the project without rules, and one fo
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -223,6 +222,9 @@ def answers(home: Path) -> bool:
 @contextlib.contextmanager
 def _locked(path: Path, log: Path) -> Generator[int, None, None]:
     """Hold the lock of those who start the node. Yields its file descriptor."""
+    # Every command imports this module, and Windows has no fcntl.
+    import fcntl
+
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         deadline = time.monotonic() + 2 * START_S

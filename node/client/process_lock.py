@@ -5,7 +5,6 @@ A node answers on its socket only after some seconds. Until then the lock tells 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import struct
@@ -25,6 +24,9 @@ def hold_process_lock(file: Path) -> None:
     Raises:
         OSError: the file cannot be written.
     """
+    # `comity verify` imports this module, and Windows has no fcntl.
+    import fcntl
+
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     fcntl.flock(descriptor, fcntl.LOCK_SH)
     _held.append(descriptor)
@@ -32,6 +34,8 @@ def hold_process_lock(file: Path) -> None:
 
 def has_process(home: Path) -> bool:
     """Whether the process of a node runs for this home. False if that cannot be found out."""
+    import fcntl
+
     try:
         descriptor = os.open(home / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

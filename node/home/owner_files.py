@@ -16,6 +16,8 @@ from comity.protocol.toml_document import TomlDocument, parse_toml
 OWNER_ONLY: Final = 0o600
 PUBLIC: Final = 0o644
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_READING: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
+"""Non-blocking, or opening a pipe would wait for its writer. Windows has only the last flag, and POSIX lacks it."""
 
 
 @contextmanager
@@ -41,8 +43,7 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
         ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
     """
     with translated(path, "read"):
-        # Non-blocking, or opening a pipe would wait for its writer.
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = os.open(path, _READING)
         with os.fdopen(descriptor, "rb") as file:
             state = os.fstat(descriptor)
             if not stat.S_ISREG(state.st_mode):
@@ -50,7 +51,8 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
             data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise ConfigError(f"{path}: this file is longer than {bytes_max} bytes")
-    foreign = state.st_uid not in (os.geteuid(), 0)
+    owners = (os.geteuid(), 0) if hasattr(os, "geteuid") else ()
+    foreign = state.st_uid not in owners
     return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import json
 import os
 import shutil
 import sys
@@ -52,7 +54,10 @@ def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001
 
 def print_json(value: Json) -> None:
     """Print one JSON value for programs. Assets have the names that people gave them, which every command takes."""
-    sys.stdout.write(json_line(names_as_written(value)) + "\n")
+    # Programs read JSON as UTF-8. Of the other encodings, only the part that is ASCII agrees with it.
+    is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
+    encode = json_line if is_utf8 else json.dumps
+    sys.stdout.write(encode(names_as_written(value)) + "\n")
     sys.stdout.flush()
 
 
