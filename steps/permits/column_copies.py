@@ -29,9 +29,14 @@ from comity.steps.tables.column_values import (
     without_repeats,
 )
 from comity.steps.tables.contact_values import addresses_within, contact_kind, kind_of_most
+from comity.steps.tables.formats import unwritable
 
 NEARLY_ALL: Final = 0.9
 """The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
+STILL_MOST: Final = 0.5
+"""The same share for a column that was a copy before. In a small table, one filled gap is a large share."""
+COUNTS_MIN: Final = 4
+"""Different numbers of rows per value that two columns must share. Evenly spread values share theirs by chance."""
 LARGE_PART: Final = 0.3
 """The share of its distinct values, or of those of the source, from which on a column holds some of its words."""
 RARE: Final = 0.05
@@ -50,6 +55,7 @@ class InputColumn:
 
     asset: str
     name: str
+    is_classed: bool = False
     parts: list[Any] = field(default_factory=list[Any])
     """The hashes of the rows of each partition."""
     unhashed: deque[Column] = field(default_factory=deque[Column])
@@ -89,6 +95,17 @@ class InputColumn:
         return self.has(rows[:1]).all() and any(
             np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
         )
+
+    def has_in_any_order(self, rows: Any) -> bool:
+        """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
+        own, counts = self._counted()
+        if len(rows) != self.rows or len(own) < chance.SEVERAL:
+            return False
+        return len(np.unique(counts)) >= COUNTS_MIN and np.array_equal(np.sort(rows), own.repeat(counts))
+
+    def repeats(self, source: InputColumn) -> bool:
+        """Whether this is a classed copy of a source. An earlier step may have made it."""
+        return self.is_classed and source.has_in_order(_joined(self.parts))
 
     @property
     def rows(self) -> int:
@@ -130,9 +147,11 @@ class LoadedColumns:
         self._shrink()
         classed: list[Any] = []
         for column in columns:
-            loaded = self.columns.setdefault((asset, column.name), InputColumn(asset, column.name))
+            loaded = self.columns.setdefault(
+                (asset, column.name), InputColumn(asset, column.name, is_classed(column.name))
+            )
             loaded.unhashed.append(column)
-            if is_classed(column.name):
+            if loaded.is_classed:
                 loaded.hash_next()
                 classed.append(loaded.parts[-1])
             else:
@@ -229,10 +248,12 @@ class OutputColumn:
         whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
         if not len(self.rows) + self._other_values:
             yield from (Match(self.name, source, "all") for source in earlier if not source.distinct)
-        for source, mask in whole.items():
-            if source in earlier and self._is_still_copy(mask, others):
+        for source, mask in shared.items():
+            excusing = [other for other in others if not other.repeats(source)]
+            if source in earlier and self._is_still_copy(mask, excusing):
+                whole[source] = mask
                 yield Match(self.name, source, "all")
-            elif extent := self._as_copy(source, mask, others):
+            elif source in whole and (extent := self._as_copy(source, mask, excusing)):
                 yield Match(self.name, source, extent)
         parts = (
             {}
@@ -252,6 +273,8 @@ class OutputColumn:
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Judge a column that was a copy before. Another column may have a few of its values by chance."""
+        if self._share(mask) < STILL_MOST:
+            return False
         if mask.sum() < chance.SEVERAL:
             return True
         return bool(self._unexplained(mask, others).any())
@@ -266,12 +289,10 @@ class OutputColumn:
                 return "doubtful" if self._may_be_labels(source, mask) else "all"
             # The other column may only lack its class.
             return "doubtful" if any(map(contact_kind, sample)) else ""
-        if source.has_in_order(self.rows) and self._is_telling_order():
-            alike = (other for other in others if other.may_have(self._values(slice(1))))
-            return "" if any(other.has_in_order(self.rows) for other in alike) else "all"
-        if self._is_filtered(source):
-            alike = (other for other in others if other.may_have(self._values(slice(1))))
-            return "" if any(map(self._is_filtered, alike)) else "all"
+        for has_rows_of in (self._is_in_order, self._is_filtered, self._is_sorted):
+            if has_rows_of(source):
+                alike = (other for other in others if other.may_have(self._values(slice(1))))
+                return "" if any(map(has_rows_of, alike)) else "all"
         if len(sample) < min(chance.MANY, max(3, source.distinct)):
             return ""
         return "doubtful" if self._unexplained(mask, others).any() else ""
@@ -299,7 +320,12 @@ class OutputColumn:
             list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
         )
 
-    def _is_telling_order(self) -> bool:
+    def _is_sorted(self, source: InputColumn) -> bool:
+        return source.has_in_any_order(self.rows)
+
+    def _is_in_order(self, source: InputColumn) -> bool:
+        if not source.has_in_order(self.rows):
+            return False
         changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
         return chance.is_telling_order(
             self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
@@ -335,6 +361,16 @@ class OutputColumn:
         return left
 
 
+def _source_of_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
+    """The source whose address, telephone number or IBAN a column has as its name, as after a pivot."""
+    for source in sources:
+        text = name.removeprefix(f"{source.name}_").strip().lower()
+        contacts = [word for word in (text, *text.split("'")) if contact_kind(word)]
+        if contacts and source.has(hashes_of(contacts)).any():
+            return source
+    return None
+
+
 @shows_no_value
 def matches(
     columns: Iterable[Column],
@@ -347,11 +383,17 @@ def matches(
     Args:
         sources_of: gives the columns that a name may copy.
         earlier_of: gives those of them that it has copied before. They need no new evidence.
+
+    Raises:
+        UnwritableError: the name of a column is a classed value.
     """
     compared: dict[tuple[str, int], OutputColumn] = {}
     is_empty = True
     for column in columns:
         is_empty = is_empty and not column.rows
+        if holder := _source_of_name(column.name, (source for source in loaded if source.is_classed)):
+            text = f"the names of columns hold values of `{holder.name}`, and a record would keep them. Rename them"
+            raise unwritable("column_copied", text, column="(names)", source=holder.name)
         sources = sources_of(column.name)
         for place, leaf in enumerate(leaves_of(column.read())) if sources else ():
             compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)

@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import dagster as dg
-import deltalake
 import duckdb
 import pandas as pd
 import pyarrow as pa
@@ -143,6 +142,8 @@ def test_an_empty_table_has_the_copies_of_the_run_before(asset):
 
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
 def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
+    deltalake = pytest.importorskip("deltalake")
+
     def append(table):
         deltalake.write_deltalake("lake", table, mode="append")
 
@@ -422,3 +423,36 @@ def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
         verified(north, "out/open", "--coalition", "study")
         with pytest.raises(comity.InputMissing, match="new version since"):
             export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
+
+
+@pytest.mark.usefixtures("north")
+def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_earlier_step():
+    export("own/twice", lambda table: table.assign(contact=table.email))
+    copy("own/twice", "own/by_name")
+    assert set(stored("own/by_name").contact) == {"hidden"}
+    export("out/filled")
+    make("patients", pd.DataFrame({"email": ["ab", "cd", None], "days": 1}))
+    assert export("out/filled", lambda table: renamed(table).fillna("-")).versions[0].columns == ("days",)
+
+
+@pytest.mark.parametrize(
+    ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
+)
+def test_pruning_finds_a_copy_that_a_later_policy_withholds(rule, sources, tmp_path, monkeypatch):
+    deltalake = pytest.importorskip("deltalake")
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], policy(ENTRIES), NO_NAMES)
+        working_at(north, tmp_path, monkeypatch)
+        place = {
+            "load": lambda: deltalake.DeltaTable("lake"),
+            "save": lambda table: deltalake.write_deltalake("lake", table),
+        }
+        export(comity.Asset("own/lake", sources=sources, **place))
+        pruning = ("node", "prune", "--snapshots", "lake", "--asset", "own/lake")
+        north.says(*pruning)
+        if rule:
+            here.change("home", [north], policy(ENTRIES), NO_NAMES + on("own/lake", MASKED.format(rule)))
+        else:
+            here.change("home", [north], policy(ENTRIES | {"*/own/**": "released"}), NO_NAMES)
+        assert "contact" in north.says(*pruning, status=1)

@@ -17,6 +17,7 @@ from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
 from comity.node.client import InputForm, NodeClient, NotFoundError, PermittedOutput, TermForm
+from comity.node.client.column_forms import ColumnCopy
 from comity.node.messages.sentences import with_columns_as_written
 from comity.node.signing.asking import StepWords, step_form
 from comity.protocol.column_classes import WITHOUT_CLASS, column_key
@@ -140,9 +141,15 @@ def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[Permitte
             if read["actuation"] in newest["inputs"]
         ]
         purpose = newest["governance"]["purpose"] if "governance" in newest else ""
-        form = replace(
-            step_form(None, StepWords((asset,), newest["partition"], purpose=purpose)), inputs=inputs
-        )
+        form = step_form(None, StepWords((asset,), newest["partition"], purpose=purpose))
+        # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
+        outputs = [replace(output, keeps_rows=True) for output in form.outputs]
+        copies = [
+            ColumnCopy(copy["asset"], copy["column"], copy["source"], [])
+            for intent in at.hand().reader().why(newest["actuation"])["intents"]
+            for copy in intent["column_copies"]
+        ]
+        form = replace(form, inputs=inputs, outputs=outputs, column_copies=copies)
     answer = at.hand().bridge().explain(form)
     permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
     for version in versions[:1]:

@@ -84,6 +84,7 @@ COPIES = {
     },
     "ages, filtered in order": ("age", PEOPLE.age[PEOPLE.smoker]),
     "salaries, repeated in order": ("salary", PEOPLE.salary[50:].repeat(3)),
+    "ages, sorted": ("age", PEOPLE.age.sort_values()),
     "one row": ("email", SOME.email[:1]),
     "capitals and blanks": ("name", " " + SOME.name.str.upper() + "\t"),
     "gaps": ("email", [*SOME.email, None, "", "n/a"]),
@@ -114,7 +115,7 @@ OVERLAPS = {
     "a flag": PEOPLE.age > 50,
     "a code": RANDOM.choice(["F", "M"], N),
     "years": range(1990, 2025),
-    "other ages": RANDOM.permutation(PEOPLE.age),
+    "other ages": RANDOM.permutation(PEOPLE.age)[1:],
     "a level": RANDOM.choice(["high", "medium", "low"], N),
     "a constant": ["unknown"] * 9,
     "round amounts": RANDOM.integers(30, 90, N) * 1000,
@@ -283,3 +284,19 @@ def test_contact_data_are_told_by_their_form():
         "account": "IBANs",
         **dict.fromkeys(["mobile", "landline", "american"], "telephone numbers"),
     }
+
+
+def test_evenly_spread_values_in_another_order_are_no_copy():
+    ages, others = ([20 + row * step % 60 for row in range(rows)] for step, rows in ((7, 240), (11, 240)))
+    assert compared(column(others), pd.DataFrame({"age": ages})) == {("age", "doubtful")}
+
+
+def test_addresses_as_names_of_columns_are_refused_without_a_value():
+    wide = (
+        SOME.pivot_table(columns="email", index="sex", values=values) for values in ("age", ["age", "year"])
+    )
+    for table in (*wide, pd.get_dummies(SOME[["email"]])):
+        with pytest.raises(UnwritableError, match="names of columns hold values of `email`") as refusal:
+            compared(table)
+        assert "@" not in str(refusal.value)
+    assert not compared(pd.get_dummies(SOME.diagnosis))
