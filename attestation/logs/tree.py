@@ -5,7 +5,7 @@ Spec: docs/spec/logs.md section 1.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final, TypeAlias
 
@@ -38,17 +38,29 @@ class GrowingTree:
             self.add(leaf)
 
     def add(self, leaf: bytes) -> None:
-        peak, below = leaf_hash(leaf), self.size
+        self.add_subtree(1, leaf_hash(leaf))
+
+    def add_subtree(self, count: int, root: bytes) -> None:
+        """Add leaves by their root. Their count is a power of two that divides the tree's size."""
+        peak, below = root, self.size // count
         while below & 1:
             peak, below = node_hash(self._peaks.pop(), peak), below >> 1
         self._peaks.append(peak)
-        self.size += 1
+        self.size += count
 
     def root(self) -> bytes:
         root, *before = reversed(self._peaks or [EMPTY])
         for peak in before:
             root = node_hash(peak, root)
         return root
+
+
+def subtrees_between(first: int, end: int) -> Iterator[tuple[int, int]]:
+    """The fewest whole subtrees that cover some leaves, as their first leaf and their count."""
+    while first < end:
+        count = min(first & -first or end, left_size(end - first + 1))
+        yield first, count
+        first += count
 
 
 def _are_hashes(*values: bytes) -> bool:

@@ -1,42 +1,46 @@
-"""Derive from the files of a report whether its log is whole, and who has witnessed it.
+"""Derive from the files of a report whether its log is whole.
 
 `comity audit` and `comity verify` call the same function, which believes only what is signed.
 """
 
 from __future__ import annotations
 
-import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, takewhile
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.logs.tree import GrowingTree
 from comity.attestation.logs.witness import with_two_histories
 from comity.node.audit.coverage import NAMED_MAX, Coverage
 from comity.node.audit.folder import verified_bundle
-from comity.node.audit.log_files import Keys, Mark, Stated, bounds, headers_of, ids_of, scratch
-from comity.node.audit.page import Audit
+from comity.node.audit.log_files import (
+    Keys,
+    Mark,
+    Stated,
+    bounds,
+    headers_of,
+    ids_of,
+    key_file_of,
+    roots_of,
+    scratch,
+)
+from comity.node.audit.missing_rows import add_missing_rows
 from comity.node.audit.past import Past
 from comity.node.audit.rows import Row
+from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
-from comity.node.audit.verdict import Late, Log, Verdict, Witness
-from comity.node.store.history import Heading, Stored
+from comity.node.audit.verdict import Late, Log, Verdict
+from comity.node.audit.witnesses import confirm, read_witnesses
+from comity.node.store.history import Stored
 from comity.protocol.control import number_in
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.limits import ASK_PAST_S, COSIGNED_AHEAD_S, LATE_S
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import ASK_PAST_S, LATE_S
 from comity.protocol.toml_values import date_of
-
-_ROWS: Final = """
-CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
-CREATE TABLE absent (id PRIMARY KEY, intent, at, finding);
-CREATE INDEX absent_permits ON absent (intent);
-"""
 
 
 def controls_among(records: Iterable[Stored], past: Past) -> list[Stored]:
@@ -94,13 +98,10 @@ def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: 
     reading.read_logs()
     reading.read_controls()
     if reading.verdict.logs:
-        reading.read_witnesses()
-        with scratch(_ROWS) as sets:
-            if is_whole := reading.stated.headers is not None and not audit.question.conditions():
-                named = ((i,) for row in rows for i in (row.record, row.decision, *row.versions))
-                sets.executemany("INSERT OR IGNORE INTO shown VALUES (?)", named)
-            reading.read_headers(sets if is_whole else None)
+        read_witnesses(reading.verdict, audit, reading.keys.unknown)
+        reading.read_headers(rows)
         add_late(reading.verdict, folder, audit, reading.verdict.marks)
+    confirm(reading.verdict, folder, audit)
     found, said = reading.verdict.coverage, audit.coverage
     missing = list(dict.fromkeys((*found.missing, *said.missing)))
     unnamed = sum(max(each.missing_count - len(each.missing), 0) for each in (found, said))
@@ -116,7 +117,7 @@ class _Reading:
         self._since, self._before = audit.question.since, audit.question.before
         self.verdict, self._held = Verdict(), dict[bytes, Stored]()
         self.marks, self._places = self.verdict.marks, dict[bytes, int]()
-        self._add, self._except = self.verdict.coverage.add, self.verdict.exceptions.append
+        self._add = self.verdict.coverage.add
         self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
         for name in self.stated.bundles:
             try:
@@ -126,20 +127,16 @@ class _Reading:
                 continue
             self._held.update(bundle.held | {each.id: each for each in bundle.epochs})
             self._past.learn(bundle.epochs, bundle.held.values())
-        self._keys = Keys(audit.member, self._held.values(), self.stated.witnesses)
+        self.verdict.epochs = list(self._past.epochs.values())
+        self.keys = Keys(audit.member, self._held.values(), self.stated.witnesses)
 
     def read_logs(self) -> None:
         """Hash the ids of each log, and compare the roots with those that the node has signed."""
         for origin, size in self.stated.logs.items():
-            notes = list(self._keys.read(self._folder, self.stated, origin))
+            notes = list(self.keys.read(self._folder, self.stated, origin))
             signed = {each.checkpoint for each, _ in notes if each is not None}
-            tree, roots = GrowingTree(), dict.fromkeys((each.size for each in signed), b"")
-            for place, record in enumerate(
-                ids_of(self._folder, self.stated, origin), self.stated.firsts()[origin]
-            ):
-                tree.add(record)
-                if tree.size in roots:
-                    roots[tree.size] = tree.root()
+            roots = roots_of(self._folder, self.stated, origin, [size, *(head.size for head in signed)])
+            for place, record in ids_of(self._folder, self.stated, origin):
                 if (held := self._held.get(record)) and is_of_timeline(held.header.kind, held.header.subject):
                     self.verdict.records.setdefault(record, held)
                     if held.header.kind in ("epoch", "owner_policy"):
@@ -157,7 +154,11 @@ class _Reading:
             )
             newest = max((each.size for each in sound), default=0)
             node = next((each.certificate.node for each, _ in notes if each is not None), "")
-            self.verdict.logs.append(Log(origin, size, tree.root().hex(), newest, node))
+            self.verdict.logs.append(Log(origin, size, roots[size].hex(), newest, node))
+            keys = {sha256(key_file_of(note)).hex() for note, _ in notes if note is not None}
+            name = self.stated.file(origin, "vkey")
+            if self._audit.files.get(name) not in (None, *keys):
+                self._add(f"The file {name} does not hold the key of the log.")
 
     def read_controls(self) -> None:
         """Check that each log begins where its predecessor ends, and derive the timeline."""
@@ -181,22 +182,35 @@ class _Reading:
                     self._add(f"The log {earlier.origin} is not the one that the next log says it continues.")
         for first in (begins[each.origin] for each in verdict.logs[:1] if each.origin in begins):
             if first.header.at >= self._before:
-                self._except(f"The log began at {date_of(first.header.at)}, after the period.")
+                verdict.doubt(
+                    f"The log began at {date_of(first.header.at)}, after the period.", "enforced", "whole"
+                )
         if lacking := Prunings(controls_among(records, self._past)).lacking:
             self._add(lacking)
         timeline = timeline_of(records, self._past, self._since, self._before, dict(self._arrivals()))
         verdict.timeline = timeline.events
-        verdict.exceptions += timeline.exceptions
+        verdict.doubts += timeline.doubts
+        self._read_two_histories()
+        if not verdict.logs:
+            verdict.doubt(
+                "The store has no log, so nothing proves that it is complete. Start the node once.",
+                "enforced",
+                "whole",
+            )
+
+    def _read_two_histories(self) -> None:
+        verdict = self.verdict
         for each in (one for one in self._held.values() if one.header.kind == "misbehaviour"):
-            if shown := with_two_histories(each.body, self._keys.certificates):
+            if shown := with_two_histories(each.body, self.keys.certificates):
                 verdict.two_histories.append(shown.checkpoint.origin)
                 text = (
                     f"{each.header.named(each.id)} proves two histories of the log {shown.checkpoint.origin}."
                 )
-                is_own = shown.certificate in self._keys.own
-                (verdict.exceptions if is_own else verdict.remarks).append(text[0].upper() + text[1:])
-        if not verdict.logs:
-            self._except("The store has no log, so nothing proves that it is complete. Start the node once.")
+                text = text[0].upper() + text[1:]
+                if shown.certificate in self.keys.own:
+                    verdict.doubt(text, "enforced", "whole", "witnessed")
+                else:
+                    verdict.remarks.append(text)
 
     def _arrivals(self) -> Iterator[tuple[str, Arrival]]:
         """Date the first leaf of each epoch and owner's policy. Their own times say only when they were written."""
@@ -216,58 +230,18 @@ class _Reading:
             held = min((each.at for each in self.marks if each.place > place), default=0)
             yield record.hex(), Arrival(max([asked.get(place, 0), *lacked]), held)
 
-    def read_witnesses(self) -> None:
-        """Say who has cosigned, and who should have."""
-        verdict, total = self.verdict, sum(self.stated.logs.values())
-        seen: dict[str, Witness] = {}
-        latest = self._audit.made + COSIGNED_AHEAD_S
-        for name in sorted({mark.witness.name for mark in self.marks if mark.witness and mark.at > latest}):
-            self._except(f"A cosignature of {name} is dated after this report, and confirms nothing.")
-        dated = (mark for mark in self.marks if mark.at <= latest)
-        for mark in sorted(dated, key=lambda each: (each.place, each.at)):
-            if (key := mark.witness) is not None:
-                member = self._keys.members.get(key, "")
-                since = min(mark.at, seen[str(key)].since) if str(key) in seen else mark.at
-                seen[str(key)] = Witness(key.name, member, str(key), since, mark.at, mark.place)
-        verdict.witnesses = list(seen.values())
-        verdict.unwitnessed = total - max((each.records for each in verdict.witnesses), default=0)
-        newest = total - verdict.logs[-1].size + verdict.logs[-1].signed
-        if not verdict.logs[-1].signed:
-            self._except("The node has signed no checkpoint that its log leads to.")
-        # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
-        last = {
-            e.member or e.name: e for e in sorted(seen.values(), key=lambda each: (each.records, each.until))
-        }
-        present = (
-            name for name, e in last.items() if not e.member and e.records > total - verdict.logs[-1].size
-        )
-        members = (e.id for epoch in list(self._past.epochs.values())[-1:] for e in epoch.members)
-        for name in sorted({*members, *present} - {self._audit.member}):
-            if (one := last.get(name)) is None:
-                self._except(f"{name} has not cosigned the log.")
-                continue
-            # A witness that has just cosigned may have a clock that is behind.
-            is_fresh = one.records >= newest and one.name in self.stated.fresh
-            if one.until < self._before - (LATE_S if is_fresh else 0):
-                advice = "" if self.stated.fresh else " A running node asks its witnesses for each report."
-                self._except(f"{name} has cosigned the log only until {date_of(one.until)}.{advice}")
-        for name in sorted(self._keys.unknown):
-            self._except(f"A checkpoint has a line of {name}, and the report lacks the key of that witness.")
-        if not any(each.until >= self._before + LATE_S for each in seen.values()):
-            verdict.exceptions += (
-                f"{name} did not cosign now: {why}." for name, why in self.stated.silent.items()
-            )
-
-    def read_headers(self, sets: sqlite3.Connection | None) -> None:
-        """Check the headers of the period. With `sets`, also that the rows leave out no request."""
-        verdict, total = self.verdict, sum(self.stated.logs.values())
+    def read_headers(self, rows: Iterable[Row]) -> None:
+        """Check the headers of the period. Without a filter, also that the rows leave out no request."""
+        verdict, total = self.verdict, self.stated.size
         if self.stated.headers is None:
-            self._except(
+            verdict.doubt(
                 "The report has no headers (--no-bundles). It does not prove that the records and rows are complete,"
-                " and its timeline lacks most revocations and suspensions."
+                " and its timeline lacks most revocations and suspensions.",
+                "enforced",
+                "whole",
             )
             return
-        verdict.shows = "records" if sets is None else "rows"
+        verdict.shows = "rows" if self._audit.has_all_rows else "records"
         (first, end), (begin, last) = (
             self.stated.headers,
             bounds(self.marks, self._since, self._before, total),
@@ -277,7 +251,7 @@ class _Reading:
                 f"The report has the headers from {first} to {end}, and its period needs {begin.place} to {last}."
             )
         if begin.place:
-            who = begin.witness.name if begin.witness else "the node itself"
+            who = begin.member or ("a key that is no member's" if begin.witness else "the node itself")
             verdict.remarks.append(
                 f"The first {begin.place} records existed at {date_of(begin.at)}, says {who}."
             )
@@ -293,29 +267,10 @@ class _Reading:
             pruned = 0 if is_own and header.at < self._since and not has_begun else pruned
             if is_of_timeline(header.kind, header.subject) and record not in verdict.records:
                 self._add(f"The timeline lacks {header.named(record)}.")
-            if sets is not None and is_own and header.at >= max(self._since, prunings.before):
-                self._look_up(sets, record, header)
-        for (finding,) in sets.execute("SELECT finding FROM absent") if sets is not None else ():
-            self._add(finding)
+        if self._audit.has_all_rows:
+            add_missing_rows(verdict, self._folder, self._audit, rows, prunings.before)
         if pruned and prunings.before <= self._since < self._before:
-            self._except(f"A pruning has removed {pruned} records, which may be of the period.")
-
-    def _look_up(self, sets: sqlite3.Connection, record: bytes, header: Heading) -> None:
-        """Note an own record of the period that no row shows."""
-        kind, about = header.kind, b"".join(header.subject[:1])
-        if kind == "permit":
-            # A permit that the node has narrowed has no row. The narrower permit states the next second.
-            sets.execute("DELETE FROM absent WHERE intent = ? AND at = ?", (about, header.at - 1))
-        has_row = kind in ("intent", "vote", "permit", "refusal") or header.outcome == "promoted"
-        wanted = about if kind == "vote" else record
-        if not has_row or header.at >= self._before:
-            return
-        if not sets.execute("SELECT 1 FROM shown WHERE id = ?", (wanted.hex(),)).fetchall():
-            what = (
-                f"intent {about.hex()}, on which the node voted" if kind == "vote" else header.named(record)
-            )
-            values = (wanted, about if kind == "permit" else None, header.at, f"No row shows {what}.")
-            sets.execute("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", values)
+            verdict.doubt(f"A pruning has removed {pruned} records, which may be of the period.", "whole")
 
 
 def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]) -> None:
@@ -339,7 +294,7 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
     with scratch("CREATE TABLE late (id PRIMARY KEY, place, said)") as sets:
         if sets.executemany("INSERT OR IGNORE INTO late VALUES (?, ?, ?)", found()).rowcount > 0:
             # A record that was pruned and fetched again is a leaf twice. Its first place counts.
-            sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", enumerate(ids_of(folder, stated)))
+            sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", ids_of(folder, stated))
         verdict.late, verdict.late_count, verdict.own_late_count = [], 0, 0
         for (said,) in sets.execute("SELECT said FROM late ORDER BY place"):
             late = msgspec.json.decode(said, type=Late)

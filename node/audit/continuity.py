@@ -1,20 +1,23 @@
-"""Check that the history in a report continues the one in an earlier report, and compare its witnesses with pins."""
+"""Check that the history in a report continues the one in an earlier report."""
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.logs.notes import Verifier, parse_verifier
 from comity.node.audit.completeness import add_late, derive
-from comity.node.audit.folder import verified_statement
-from comity.node.audit.log_files import Mark, Stated, headers_of, ids_of, scratch
-from comity.node.audit.page import Audit
-from comity.node.audit.report import audit_in, rows_in
+from comity.node.audit.folder import STATEMENT, digest_of, verified_statement
+from comity.node.audit.log_files import Mark, Stated, headers_of, ids_of, roots_of, scratch
+from comity.node.audit.statement import Audit, audit_in
+from comity.node.audit.tables import rows_in
 from comity.node.audit.verdict import Log, Verdict
+from comity.node.audit.zipped import unpacked
 from comity.node.store.history import Heading
 from comity.protocol.control import number_in
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -25,86 +28,121 @@ GONE_NAMED_MAX: Final = 12
 """Removed records that are named for each log: those of two decisions."""
 
 
-def check_pinned(verdict: Verdict, pinned: list[Verifier]) -> None:
-    """Add a finding for each key that has cosigned nothing in the report."""
-    cosigned = [(parse_verifier(each.key), each) for each in verdict.witnesses]
-    for key in pinned:
-        if found := [each for one, each in cosigned if one.key == key.key]:
-            verdict.remarks.append(
-                f"The witness {key.name} has cosigned {found[0].records} records with your key."
+@dataclass(frozen=True, slots=True)
+class EarlierReport:
+    """A report that `--after` names. Its files are as they were signed."""
+
+    name: Path
+    folder: Path
+    audit: Audit
+    stated: Stated
+    roots: Roots
+
+    @property
+    def digest(self) -> str:
+        return digest_of(self.folder / STATEMENT)
+
+
+@contextmanager
+def earlier_report(
+    name: Path | None, coalition: bytes, member: str
+) -> Generator[EarlierReport | None, None, None]:
+    """Open the folder or zip file that `--after` names, if it is given.
+
+    Raises:
+        ConfigError: no report of this member and coalition can continue it.
+        DecodeError, VerificationError: it is not as it was signed.
+    """
+    if name is None:
+        yield None
+        return
+    # The earlier report may end before the epoch that the reader's roots pin.
+    roots = Roots(coalition, 0, coalition, "", 0)
+    with unpacked(name) as folder:
+        try:
+            statement, _ = verified_statement(folder, roots)
+            audit = audit_in(folder) if statement.claim == "audit" else None
+        except (DecodeError, VerificationError) as exc:
+            if getattr(exc, "reason", "") == "roots_other":
+                raise ConfigError(
+                    f"--after {name} is of another coalition: name a report of this one"
+                ) from exc
+            exc.args = (f"--after {name}: {exc}",)
+            raise
+        if audit is None or audit.log is None or not audit.log.logs:
+            raise ConfigError(
+                f"--after {name} has no log, so nothing can continue it. Keep this report for the next"
             )
-        else:
-            verdict.coverage.add(f"The report shows no cosignature of the witness {key}.")
+        if audit.member != member:
+            raise ConfigError(f"--after {name} is a report of {audit.member}: name one of {member}")
+        yield EarlierReport(name, folder, audit, audit.log, roots)
 
 
-def check_after(
-    verdict: Verdict, folder: Path, audit: Audit, earlier: Path, roots: Roots, told: Told
-) -> bool:
+def check_after(verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, told: Told) -> bool:
     """Add the result of the comparison to a verdict. Returns whether the history continues.
 
     Raises:
         ConfigError: the two reports cannot be compared.
-        DecodeError, VerificationError: the earlier report is not as it was signed.
     """
-    old, before, seen = _earlier(verdict, folder, audit, earlier, roots, told)
-    stated, found = audit.log or Stated(), verdict.coverage
-    count, now = found.missing_count, {each.origin: each for each in verdict.logs}
+    seen = _comparable(verdict, audit, earlier, told)
+    stated, coverage, count = audit.log or Stated(), verdict.coverage, verdict.coverage.missing_count
     for log in seen.logs:
-        ids = ids_of(folder, stated, log.origin) if log.origin in now else iter(())
-        same = next(
-            (n for n, each in enumerate(ids_of(earlier, before, log.origin)) if each != next(ids, b"")), None
-        )
-        if same is not None:
-            what, gone = _gone(earlier, before, log.origin, same, folder, stated)
-            why = _cause(verdict, seen, log, now.get(log.origin), same, next(iter(gone.values())))
-            found.add(
-                f"This history does not continue the earlier report after {same} records of {log.origin}. {why}"
-            )
-            for record, header in gone.items():
-                found.add(f"{what}: {header.named(record) if header else f'record {record.hex()}'}.")
-    if found.missing_count > count:
+        roots = roots_of(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
+        if roots.get(log.size) != bytes.fromhex(log.root):
+            _add_break(verdict, seen, log, folder, stated, earlier)
+    if coverage.missing_count > count:
         return False
-    for record, each in seen.records.items():
-        if record not in verdict.records and (stated.headers or each.header.kind == "observation"):
-            found.add(f"The earlier report has {each.header.named(record)}, and this timeline lacks it.")
-    total = sum(before.logs.values())
-    add_late(verdict, folder, audit, [*verdict.marks, Mark(total, old.made)])
-    if found.missing_count == count:
-        verdict.remarks.append(
-            f"This history continues all {total} records of the report of {date_of(old.made)}."
-        )
-    return found.missing_count == count
+    has_timeline = stated.headers is not None and stated.after is None
+    for record in (record for record in seen.records.values() if record.id not in verdict.records):
+        if has_timeline or record.header.kind == "observation":
+            coverage.add(
+                f"The earlier report has {record.header.named(record.id)}, and this timeline lacks it."
+            )
+    size, made = earlier.stated.size, earlier.audit.made
+    add_late(verdict, folder, audit, [*verdict.marks, Mark(size, made)])
+    if coverage.missing_count > count:
+        return False
+    verdict.remarks.append(f"This history continues all {size} records of the report of {date_of(made)}.")
+    between = (stated.headers or (stated.size,))[0] - (earlier.stated.headers or (0,))[-1]
+    if between > 0:
+        verdict.remarks.append(f"Neither report shows the {between} records between their periods.")
+    return True
 
 
-def _earlier(
-    verdict: Verdict, folder: Path, audit: Audit, earlier: Path, roots: Roots, told: Told
-) -> tuple[Audit, Stated, Verdict]:
-    """The statement, the logs and the verdict of an earlier report that can be compared."""
-    # The earlier report may end before the epoch that the roots pin.
-    first = Roots(roots.coalition, 0, roots.coalition, "", 0)
-    try:
-        statement, _ = verified_statement(earlier, first)
-        old = audit_in(earlier) if statement.claim == "audit" else None
-        seen = derive(earlier, old, first, rows_in(earlier), told) if old is not None else Verdict()
-    except (DecodeError, VerificationError) as exc:
-        if getattr(exc, "reason", "") == "roots_other":
-            raise ConfigError(
-                f"--after {earlier} is of another coalition: name a report of this one"
-            ) from exc
-        exc.args = (f"--after {earlier}: {exc}",)
-        raise
-    if old is None or old.log is None or not seen.logs:
+def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: Told) -> Verdict:
+    """The verdict on an earlier report that can be compared."""
+    if earlier.audit.made > audit.made:
+        raise ConfigError(f"--after {earlier.name} was made after this report: name the later report first")
+    named = (audit.log or Stated()).after
+    if named is not None and named.statement != earlier.digest:
         raise ConfigError(
-            f"--after {earlier} has no log, so nothing can continue it. Keep this report for the next"
+            f"--after {earlier.name}: Comity cannot compare these reports. This short report has a proof only for"
+            f" another report, made at {date_of(named.made)}. Name that report, or ask for a whole report"
         )
-    if old.member != audit.member:
-        raise ConfigError(f"--after {earlier} is a report of {old.member}: name one of {audit.member}")
-    nodes = [{each.node for each in one.logs if each.node} for one in (seen, verdict)]
+    seen = derive(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), told)
+    nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
-        raise ConfigError(f"--after {earlier} is a report of {min(nodes[0])}: each node has its own log")
-    if old.made > audit.made:
-        raise ConfigError(f"--after {earlier} was made after {folder}: name the later report first")
-    return old, old.log, seen
+        raise ConfigError(f"--after {earlier.name} is a report of {min(nodes[0])}: each node has its own log")
+    return seen
+
+
+def _add_break(
+    verdict: Verdict, seen: Verdict, log: Log, folder: Path, stated: Stated, earlier: EarlierReport
+) -> None:
+    """Add that a log does not continue. Only two whole reports show which records are gone."""
+    add, text = verdict.coverage.add, "This history does not continue the earlier report"
+    later = next((later for later in verdict.logs if later.origin == log.origin), None)
+    if stated.subtrees or earlier.stated.subtrees:
+        add(f"{text} in {log.origin}. Only two whole reports can name the records that differ.")
+        return
+    ids = (record for _, record in (ids_of(folder, stated, log.origin) if later else ()))
+    leaves = enumerate(ids_of(earlier.folder, earlier.stated, log.origin))
+    same = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
+    what, gone = _gone(earlier.folder, earlier.stated, log.origin, same, folder, stated)
+    why = _cause(verdict, seen, log, later, same, next(iter(gone.values()), None))
+    add(f"{text} after {same} records of {log.origin}. {why}")
+    for record, header in gone.items():
+        add(f"{what}: {header.named(record) if header else f'record {record.hex()}'}.")
 
 
 def _gone(
@@ -113,11 +151,12 @@ def _gone(
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
     with scratch("CREATE TABLE gone (id PRIMARY KEY)") as sets:
         sets.executemany(
-            "INSERT OR IGNORE INTO gone VALUES (?)", zip(islice(ids_of(earlier, old, origin), same, None))
+            "INSERT OR IGNORE INTO gone VALUES (?)",
+            (leaf[1:] for leaf in islice(ids_of(earlier, old, origin), same, None)),
         )
         first = "SELECT id FROM gone ORDER BY rowid LIMIT ?"
         moved = sets.execute(first, (1,)).fetchall()
-        sets.executemany("DELETE FROM gone WHERE id = ?", zip(ids_of(folder, new)))
+        sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in ids_of(folder, new)))
         lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
     gone: dict[bytes, Heading | None] = dict.fromkeys(each for (each,) in lacking or moved)
     gone |= {record: header for _, record, header in headers_of(earlier, old) if record in gone}

@@ -51,19 +51,20 @@ class Coverage(msgspec.Struct, kw_only=True):
         """The sentences about a restore. A store cannot see which of its newest records it has lost by one."""
         return [each for each in self.uncovered if each.startswith(_RESTORED)]
 
-    def in_words(self) -> str:
+    def in_words(self, *, is_short: bool) -> str:
         """The result in one sentence."""
         if self.missing_count:
             return f"Records are missing in this node's store. Findings: {self.missing_count}."
+        own = f"The node lacks none of its own records{' of the period' if is_short else ''}"
         if self.unasked:
-            return f"The node lacks none of its own records, and could not ask {', '.join(self.unasked)}."
+            return f"{own}, and could not ask {', '.join(self.unasked)}."
         others = " It holds every intent on which another member says that it voted." if self.votes else ""
-        return f"The node lacks none of its own records.{others}"
+        return f"{own}.{others}"
 
 
-def check_own(found: Coverage, store: History, since: int, pruned: int) -> None:
-    """Add the gaps among the numbers of the node's own records, unless they lie before the time `pruned`."""
-    for count, before, after in store.gaps():
+def check_own(found: Coverage, store: History, since: int, pruned: int, numbers: range) -> None:
+    """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
+    for count, before, after in store.gaps(numbers):
         begin, end = (each.header.at if each is not None else 0 for each in (before, after))
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
         if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):

@@ -2,7 +2,7 @@
 
 The signature is an `observation` that no store holds. It names the digest of the statement as the text that was shown.
 
-Spec: docs/audit.md, "The folder".
+Spec: docs/spec/report.md section 2.
 """
 
 from __future__ import annotations
@@ -37,17 +37,18 @@ STATEMENT: Final = "statement.json"
 PROOF: Final = "statement.bundle"
 ROOTS: Final = "roots.toml"
 _NAME: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
+_CONVERTED: Final = ". If a program has saved it or converted its line ends, verify the original"
 T = TypeVar("T")
 
 
 class Statement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
-    `v` is 4 for a report, 3 for one without reviewers, and 2 for one without a log. It is 1 for usage, and for the
-    reports of `first_form`.
+    `v` is 5 for a report, 4 for one whose sentences are unchecked, 3 for one without reviewers, and 2 for one without
+    a log. It is 1 for usage, and for the reports of `first_form`.
     """
 
-    v: Literal[1, 2, 3, 4] = 1
+    v: Literal[1, 2, 3, 4, 5] = 1
     claim: Literal["audit", "usage"]
     member: str
     coalition: str
@@ -138,7 +139,7 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
     proof = verified_bundle(folder, PROOF, roots)
     signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
-        raise wrong(f"{STATEMENT} is not the statement that was signed")
+        raise wrong(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
     statement = decoded(data, Statement, STATEMENT)
     certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
     said = (signed.header.member, signed.header.at, signed.body.claim)
@@ -150,7 +151,7 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
         if not _NAME.fullmatch(name) or not (folder / name).is_file():
             raise wrong(f"the file {name} is missing")
         if digest_of(folder / name) != digest:
-            raise wrong(f"the file {name} was changed after it was signed")
+            raise wrong(f"the file {name} was changed after it was signed{_CONVERTED}")
     there = (each.relative_to(folder).as_posix() for each in folder.rglob("*") if not each.is_dir())
     return statement, sorted(set(there) - {STATEMENT, PROOF, *statement.files})
 

@@ -1,6 +1,6 @@
 """The files in which a report holds the logs of its node, and the keys under which their checkpoints count.
 
-Spec: docs/audit.md, "The folder".
+Spec: docs/spec/report.md section 3.
 """
 
 from __future__ import annotations
@@ -10,21 +10,40 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import accumulate, islice
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from comity.attestation.logs.notes import Verifier, parse_note, parse_verifier
+from comity.attestation.logs.notes import SIGNS, Verifier, parse_note, parse_verifier
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, signed_checkpoint
+from comity.attestation.logs.tree import GrowingTree, subtrees_between
 from comity.node.audit.folder import wrong
 from comity.node.store.history import Heading, Stored, heading_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import DIGEST_BYTES, Natural, Timestamp, has_form
-from comity.protocol.limits import LATE_S, NOTE_BYTES_MAX
+from comity.protocol.limits import INT_MAX, LATE_S, NOTE_BYTES_MAX
 
 HEADERS: Final = "log/headers"
+OBSERVATIONS: Final = "log/observations"
+HexDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
+class Subtree(NamedTuple):
+    """The root over some leaves of a log, in the place of their ids."""
+
+    first: Natural
+    leaves: Natural
+    root: HexDigest
+
+
+class Earlier(msgspec.Struct, frozen=True):
+    """The report that a short report continues: the digest of its statement, and its time."""
+
+    statement: HexDigest
+    made: Timestamp
 
 
 class Stated(msgspec.Struct, kw_only=True):
@@ -35,6 +54,7 @@ class Stated(msgspec.Struct, kw_only=True):
         headers: the first place of the file `headers`, and the one after its last. None if there is no such file.
         witnesses: the verifier keys of witnesses. Only the node says whose keys these are.
         fresh, silent: the witnesses that cosigned for this report, and for each other one why it did not.
+        after, subtrees: only a short report has them. The subtrees are by origin, in the order of their leaves.
     """
 
     logs: dict[str, Natural] = {}
@@ -43,6 +63,32 @@ class Stated(msgspec.Struct, kw_only=True):
     witnesses: list[str] = []
     fresh: list[str] = []
     silent: dict[str, str] = {}
+    after: Earlier | None = None
+    subtrees: dict[str, list[Subtree]] = {}
+
+    def __post_init__(self) -> None:
+        if self.subtrees and self.after is None:
+            raise ValueError("only a report that names an earlier report may leave out ids")
+        for origin, subtrees in self.subtrees.items():
+            end = 0
+            for first, leaves, _ in subtrees:
+                if list(subtrees_between(first, first + leaves)) != [(first, leaves)]:
+                    raise ValueError(f"the leaves from {first} on are not a subtree")
+                if not end <= first <= self.logs.get(origin, 0) - leaves:
+                    raise ValueError(f"the subtree at {first} overlaps another, or leaves its log")
+                end = first + leaves
+
+    @property
+    def size(self) -> int:
+        return sum(self.logs.values())
+
+    def runs(self, origin: str) -> Iterator[range]:
+        """The places of a log whose ids the report has, run by run."""
+        first = begin = self.firsts()[origin]
+        for subtree in self.subtrees.get(origin, ()):
+            yield range(begin, first + subtree.first)
+            begin = first + subtree.first + subtree.leaves
+        yield range(begin, first + self.logs[origin])
 
     def firsts(self) -> dict[str, int]:
         """The place of each log's first leaf."""
@@ -64,6 +110,8 @@ class Mark:
     place: int
     at: int
     witness: Verifier | None = None
+    member: str = ""
+    """The other member whose certificate names the witness's key."""
 
 
 class Keys:
@@ -107,7 +155,7 @@ class Keys:
         """The checkpoints of a log, each with its times. None stands for a note that the log's key has not signed."""
         with (folder / stated.file(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
-        for data in filter(None, (newest, *_lines(folder / stated.file(origin, "notes")))):
+        for data in filter(None, (newest, *lines_of(folder / stated.file(origin, "notes")))):
             signed = signed_checkpoint(data, self.own)
             if signed is None or signed.checkpoint.origin != origin:
                 yield None, []
@@ -116,7 +164,11 @@ class Keys:
             self.unknown |= {each.name for each in note.lines} - self._names - {origin}
             own = cosigner(signed.certificate.node, signed.certificate.key)
             times = ((key, note.cosignature(key)) for key in (own, *self._witnesses))
-            marks = (Mark(place, said[0], None if key is own else key) for key, said in times if said)
+            marks = (
+                Mark(place, said[0], None if key is own else key, self.members.get(key, ""))
+                for key, said in times
+                if said
+            )
             yield signed, [each for each in marks if has_form(each.at, Timestamp)]
 
 
@@ -132,12 +184,17 @@ def bounds(marks: Sequence[Mark], since: int, before: int, total: int) -> tuple[
     return begin, min([total, *(each.place for each in after if each.at >= before + LATE_S)])
 
 
+def key_file_of(signed: SignedCheckpoint) -> bytes:
+    """The content of `N.vkey`."""
+    return f"{Verifier(signed.checkpoint.origin, SIGNS, signed.certificate.key)}\n".encode()
+
+
 def line_of(data: bytes) -> bytes:
-    """A line of the files `headers` and `N.notes`."""
+    """A line of the files `headers`, `observations` and `N.notes`."""
     return binascii.b2a_base64(data)
 
 
-def _lines(path: Path) -> Iterator[bytes]:
+def lines_of(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         for line in iter(lambda: file.readline(4 * NOTE_BYTES_MAX), b""):
             try:
@@ -146,24 +203,48 @@ def _lines(path: Path) -> Iterator[bytes]:
                 raise wrong(f"log/{path.name} has a line that is not base64") from exc
 
 
-def ids_of(folder: Path, stated: Stated, *origins: str) -> Iterator[bytes]:
-    """The ids in some logs of a report, or in all."""
+def ids_of(
+    folder: Path, stated: Stated, *origins: str, within: range = range(INT_MAX)
+) -> Iterator[tuple[int, bytes]]:
+    """Place and id of the leaves that a report has, in some logs or in all."""
     for origin in origins or stated.logs:
-        path = folder / stated.file(origin, "ids")
-        if path.stat().st_size != stated.logs[origin] * DIGEST_BYTES:
-            raise wrong(
-                f"log/{path.name} does not have the {stated.logs[origin]} ids that the statement counts"
-            )
+        path, runs = folder / stated.file(origin, "ids"), list(stated.runs(origin))
+        *offsets, count = accumulate(map(len, runs), initial=0)
+        if path.stat().st_size != count * DIGEST_BYTES:
+            raise wrong(f"log/{path.name} does not have the {count} ids that the statement counts")
         with path.open("rb") as file:
-            yield from iter(lambda: file.read(DIGEST_BYTES), b"")
+            for offset, run in zip(offsets, runs, strict=True):
+                if places := range(max(run.start, within.start), min(run.stop, within.stop)):
+                    file.seek((offset + places.start - run.start) * DIGEST_BYTES)
+                    yield from zip(places, iter(partial(file.read, DIGEST_BYTES), b""), strict=False)
+
+
+def roots_of(folder: Path, stated: Stated, origin: str, sizes: Iterable[int]) -> dict[int, bytes]:
+    """The roots of a log at some sizes. A root is empty if its size lies inside a subtree, or beyond the log."""
+    tree, roots = GrowingTree(), dict.fromkeys(sizes, b"")
+    subtrees = {subtree.first: subtree for subtree in stated.subtrees.get(origin, ())}
+    ids, size = ids_of(folder, stated, origin), stated.logs[origin]
+    while True:
+        if tree.size in roots:
+            roots[tree.size] = tree.root()
+        if tree.size == size:
+            return roots
+        if subtree := subtrees.get(tree.size):
+            tree.add_subtree(subtree.leaves, bytes.fromhex(subtree.root))
+        else:
+            tree.add(next(ids)[1])
 
 
 def headers_of(folder: Path, stated: Stated) -> Iterator[tuple[int, bytes, Heading | None]]:
     """Place, id and header of each leaf in the period's range. A header that does not hash to the id is missing."""
-    if stated.headers is not None:
-        lines = _lines(folder / HEADERS)
-        for place, record in islice(enumerate(ids_of(folder, stated)), *stated.headers):
-            yield place, record, heading_of(record, next(lines, b""))
+    if stated.headers is None:
+        return
+    lines, places, count = lines_of(folder / HEADERS), range(*stated.headers), 0
+    for place, record in ids_of(folder, stated, within=places):
+        count += 1
+        yield place, record, heading_of(record, next(lines, b""))
+    if count < len(places):
+        raise wrong(f"the report lacks ids in the range of {HEADERS}")
 
 
 def scratch(tables: str) -> closing[sqlite3.Connection]:

@@ -2,22 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.offline import Told
-from comity.attestation.logs.notes import SIGNS, Note, Verifier, parse_note
+from comity.attestation.logs.notes import Checkpoint, Note, parse_note
+from comity.attestation.logs.origins import signed_checkpoint
+from comity.attestation.logs.tree import subtrees_between
 from comity.attestation.logs.witness import TWO_HISTORIES
 from comity.node.audit.completeness import Prunings, controls_among
-from comity.node.audit.coverage import Coverage
-from comity.node.audit.log_files import HEADERS, Keys, Mark, Stated, bounds, line_of
-from comity.node.audit.matters import LOOKED_BACK_S
-from comity.node.audit.question import Question
+from comity.node.audit.continuity import EarlierReport
+from comity.node.audit.coverage import check_own
+from comity.node.audit.log_files import (
+    HEADERS,
+    OBSERVATIONS,
+    Earlier,
+    Keys,
+    Mark,
+    Stated,
+    Subtree,
+    bounds,
+    key_file_of,
+    line_of,
+    roots_of,
+)
+from comity.node.audit.matters import LOOKED_BACK_S, intent_behind
 from comity.node.audit.sources import Sources
+from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import is_of_timeline
 from comity.node.client.audit_forms import Checkpointed
 from comity.node.store.history import Stored, heading_of
+from comity.node.store.period_scan import PeriodScan
 from comity.node.store.scan import Scan
 from comity.protocol.errors import DecodeError
 from comity.protocol.kinds import KINDS
@@ -25,16 +44,18 @@ from comity.protocol.state import TAKING_BACK
 
 
 class LogWriter:
-    """Reads the store once, and adds its findings to `found`.
+    """Reads the store once, and adds its findings to the statement. With an earlier report, it reads only the period.
 
     Attributes:
         pruned: the time before which records were pruned. A store without a log has only an unsigned note of it.
     """
 
-    def __init__(self, given: Sources, question: Question, found: Coverage, told: Told) -> None:
+    def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: Told) -> None:
+        question, found = audit.question, audit.coverage
+        self._audit, self._earlier = audit, earlier
         self._given, self._question, self._found, self._told = given, question, found, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
-        self.scan = scan = Scan(store, since, before)
+        self.scan = scan = (PeriodScan if earlier else Scan)(store, since, before)
         self._certificates = store.governance("node_certificate")
         node, wanted = given.hand.config().node, list[tuple[int, bytes]]()
         keys, begun = {key_id(e.body.key) for e in self._certificates if e.body.node == node}, set[bytes]()
@@ -49,12 +70,17 @@ class LogWriter:
                 found.add(f"The log lacks {header.named(record)}, which the store holds.")
             if header.coalition != store.coalition:
                 continue
+            # This scan has not seen the older intents.
+            intent = intent_behind(store, header) if earlier and is_in_period else None
+            if intent is not None and since - LOOKED_BACK_S <= intent.header.at < before:
+                scan.note_matter(intent.id, intent.header.at)
             if (kind == "intent" and since - LOOKED_BACK_S <= header.at < before) or (
                 is_in_period and kind == "observation"
             ):
                 scan.note_matter(record, header.at)
             elif is_in_period and header.member == member and kind in ("vote", "permit", "refusal"):
                 scan.note_matter(b"".join(header.subject[:1]), header.at)
+        self._places = [place for place, _ in wanted]
         self._records = list(filter(None, (store.find(each) for _, each in sorted(wanted))))
         self._prunings = Prunings(controls_among(self._records, given.past))
         self.pruned = self._prunings.before if scan.logs else store.pruned_before()
@@ -63,11 +89,14 @@ class LogWriter:
                 "The node has signed a checkpoint that its store does not lead to: its disk was set back."
                 " Stop the node, and run `comity key renew --organization-key FILE`."
             )
+        told("looking for gaps among the node's own records", 0, 0)
+        check_own(found, store, since, self.pruned, scan.numbers)
 
-    def write(self, folder: Path, asked: Checkpointed, *, with_headers: bool) -> Stated:
-        scan, question, marks = self.scan, self._question, list[Mark]()
+    def write(self, folder: Path, asked: Checkpointed, *, with_headers: bool) -> None:
+        """Write the folder `log`, and describe it in the statement."""
+        scan, marks, signed_at = self.scan, list[Mark](), set[int]()
         witnesses = sorted({key for rows in scan.witnessed.values() for key, _ in rows})
-        stated = Stated(
+        self._audit.log = stated = Stated(
             logs=scan.logs, witnesses=witnesses, fresh=asked["cosigned"], silent=asked["problems"]
         )
         (folder / "log").mkdir()
@@ -80,29 +109,94 @@ class LogWriter:
             (folder / stated.file(origin, "notes")).write_bytes(b"".join(notes))
             for signed, times in keys.read(folder, stated, origin):
                 marks += times
-                if signed is not None and not (path := folder / stated.file(origin, "vkey")).exists():
-                    path.write_bytes(f"{Verifier(origin, SIGNS, signed.certificate.key)}\n".encode())
+                if signed is not None:
+                    signed_at.add(stated.firsts()[origin] + signed.checkpoint.size)
+                    if not (path := folder / stated.file(origin, "vkey")).exists():
+                        path.write_bytes(key_file_of(signed))
         if with_headers and scan.logs:
-            begin, end = bounds(marks, question.since, question.before, sum(scan.logs.values()))
-            stated.headers = min([begin.place, *scan.places]), max([end, *(each + 1 for each in scan.places)])
+            stated.headers = self._range_of_headers(marks, stated.size)
+        heads = list(self._earlier_checkpoints(keys))
+        if self._earlier is not None and isinstance(scan, PeriodScan):
+            sizes = (*self._earlier.stated.logs.items(), *((head.origin, head.size) for head in heads))
+            signed_at |= {stated.firsts().get(origin, 0) + size for origin, size in sizes}
+            stated.after = Earlier(self._earlier.digest, self._earlier.audit.made)
+            stated.subtrees = {
+                origin: [*self._subtrees(scan, stated, origin, signed_at)] for origin in stated.logs
+            }
         self._write_leaves(folder, stated)
         self._write_bundles(folder, stated, with_names=with_headers)
-        return stated
+        for head in heads:
+            roots = roots_of(folder, stated, head.origin, [head.size]) if head.origin in stated.logs else {}
+            if roots.get(head.size) != head.root:
+                self._found.add(
+                    f"The store does not continue the earlier report in {head.origin}. Write a whole report:"
+                    " `comity verify --after` then names the records."
+                )
+
+    def _range_of_headers(self, marks: Sequence[Mark], size: int) -> tuple[int, int]:
+        """The places that a reader needs, who may trust all witnesses or only the members."""
+        period = self._question.since, self._question.before
+        begin, end = bounds(marks, *period, size)
+        firsts, ends = [begin.place, *self.scan.places], [end, *(place + 1 for place in self.scan.places)]
+        for trusted in ([mark for mark in marks if mark.member], [mark for mark in marks if mark.witness]):
+            begin, end = bounds(trusted, *period, size)
+            # A short report would grow with all the history before the first cosignature.
+            if trusted and (begin.place or self._earlier is None):
+                firsts.append(begin.place)
+                ends.append(end)
+        return min(*firsts, size), max(ends)
+
+    def _earlier_checkpoints(self, keys: Keys) -> Iterator[Checkpoint]:
+        """The newest checkpoint of each log in the earlier report."""
+        if (earlier := self._earlier) is not None:
+            for origin in earlier.stated.logs:
+                note = (earlier.folder / earlier.stated.file(origin, "checkpoint")).read_bytes()
+                if (signed := signed_checkpoint(note, keys.own)) is not None:
+                    yield signed.checkpoint
+
+    def _subtrees(
+        self, scan: PeriodScan, stated: Stated, origin: str, roots_at: set[int]
+    ) -> Iterator[Subtree]:
+        """The roots that stand for all other leaves than those of the headers and the timeline."""
+        first, size, shown = stated.firsts()[origin], stated.logs[origin], range(*stated.headers or (0, 0))
+        cuts = {*roots_at, shown.start, shown.stop, *self._places, *(place + 1 for place in self._places)}
+        for begin, end in pairwise(
+            sorted({0, size, *(cut - first for cut in cuts if 0 < cut - first < size)})
+        ):
+            for index, count in () if first + begin in shown else subtrees_between(begin, end):
+                if count > 1:
+                    yield Subtree(index, count, scan.root_of(first + index, count).hex())
 
     def _write_leaves(self, folder: Path, stated: Stated) -> None:
-        shown = range(*stated.headers or (0, 0))
-        with (folder / HEADERS).open("wb") as headers:
-            for origin, first in stated.firsts().items():
-                with (folder / stated.file(origin, "ids")).open("wb") as ids:
-                    leaves = self.scan.leaves(first, first + stated.logs[origin], shown, self._told)
-                    for place, (record, header) in enumerate(leaves, first):
+        shown, known = range(*stated.headers or (0, 0)), {record.id for record in self._records}
+        store = self._given.store
+        with (folder / HEADERS).open("wb") as headers, (folder / OBSERVATIONS).open("wb") as bodies:
+            for record, data in self._write_ids(folder, stated, shown):
+                header = heading_of(record, data)
+                headers.write(line_of(data if header else b""))
+                if header is None:
+                    continue
+                if record not in known and is_of_timeline(header.kind, header.subject):
+                    self._records += filter(None, [store.find(record)])
+                if self._audit.shows_body_of(header):
+                    observation = store.find(record)
+                    bodies.write(line_of(observation.parts[2] if observation else b""))
+                    store.read.pop(record, None)
+        for name in {HEADERS, OBSERVATIONS} - self._audit.required_files():
+            (folder / name).unlink()
+
+    def _write_ids(self, folder: Path, stated: Stated, shown: range) -> Iterator[tuple[bytes, Any]]:
+        """Write the ids, and yield those that are `shown` with their stored header."""
+        for origin in stated.logs:
+            with (folder / stated.file(origin, "ids")).open("wb") as ids:
+                for run in stated.runs(origin):
+                    leaves = self.scan.leaves(run.start, run.stop, shown, self._told)
+                    for place, (record, header) in enumerate(leaves, run.start):
                         ids.write(record)
                         if place in shown:
-                            headers.write(line_of(header if heading_of(record, header) else b""))
+                            yield record, header
                         if header is None:
                             self._prunings.miss(place, record, self._found, is_named=place not in shown)
-        if stated.headers is None:
-            (folder / HEADERS).unlink()
 
     def _write_bundles(self, folder: Path, stated: Stated, *, with_names: bool) -> None:
         given, question = self._given, self._question

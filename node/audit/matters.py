@@ -11,7 +11,7 @@ from comity.node.audit.findings import ADVERSE, About
 from comity.node.audit.past import Find
 from comity.node.audit.requests import ABOUT_COPIES, Matter, named_by
 from comity.node.client.look_forms import LOOKED
-from comity.node.store.history import History, Stored
+from comity.node.store.history import Heading, History, Stored
 from comity.protocol.execution import Actuation, Ask
 from comity.protocol.governance import Credential
 from comity.protocol.limits import ASK_AGE_S_MAX
@@ -20,6 +20,8 @@ READ_MAX = 20_000
 """Records that stay in memory beside those of the bundle that is being made."""
 LOOKED_BACK_S = 2 * ASK_AGE_S_MAX
 """An intent is open for a week. The work under its last permit may take another week."""
+NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
+"""The claims that count only from the writer of the version that they name."""
 _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
@@ -57,7 +59,7 @@ def request(intent: Stored, about: About, against: About, find: Find) -> Matter:
             made = [one for one in about(each.id) if _is_version(one) and one.header.member == member]
             back = [one for version in made for one in against(version.id) if one.header.kind == "actuation"]
             found += (each, *made, *(one for one in back if one.header.member == member))
-        elif kind == "observation" and _is_answer(each):
+        elif kind == "observation" and is_answer(each):
             found += (each, *_revocations(each, against))
     if decided:
         last = max(decided)
@@ -68,7 +70,7 @@ def request(intent: Stored, about: About, against: About, find: Find) -> Matter:
     return Matter(intent, found)
 
 
-def _is_answer(said: Stored) -> bool:
+def is_answer(said: Stored) -> bool:
     return said.body.claim in ("approval", DECLINED) and not said.kind.is_adverse(said.header.outcome)
 
 
@@ -119,7 +121,7 @@ def is_about_copies(record: Stored) -> bool:
 
 def can_know(said: Stored, version: Stored | None, find: Find) -> bool:
     """False for a look, a kept copy or a deletion by somebody who cannot have seen it. Anybody can sign that."""
-    if said.body.claim not in (LOOKED, COPY_WAITS, DELETED):
+    if said.body.claim not in NEED_VERSION:
         return True
     if version is None or not _is_version(version):
         return False
@@ -155,6 +157,17 @@ def matters(
             matter = request(root, store.about, against, store.find)
             if root.header.at >= since or any(since <= at < before for at in _times(matter, store)):
                 yield matter
+
+
+def intent_behind(store: History, header: Heading) -> Stored | None:
+    """The intent that a vote, a decision, an answer, a version or a rollback is about."""
+    if len(store.read) > READ_MAX:
+        store.read.clear()
+    while header.kind in _EVENTS and (subject := store.find(b"".join(header.subject[:1]))):
+        header = subject.header
+        if header.kind == "intent":
+            return subject
+    return None
 
 
 def _times(matter: Matter, store: History) -> Iterator[int]:

@@ -1,4 +1,7 @@
-"""The page of a report: one HTML file without scripts, to read and to print. It is a function of statement and rows."""
+"""The page of a report: one HTML file without scripts, to read and to print.
+
+`comity verify` writes it again, and compares the bytes. So its wording is frozen (`statement.FORM`).
+"""
 
 from __future__ import annotations
 
@@ -9,25 +12,28 @@ from datetime import date, timedelta
 from importlib.resources import files
 from typing import Final
 
-from comity.node.audit.coverage import Coverage
-from comity.node.audit.folder import Statement
-from comity.node.audit.log_files import Stated
-from comity.node.audit.old_versions import OldVersions
-from comity.node.audit.question import Question
+from comity.node.audit.frozen_text import visible_on_page
+from comity.node.audit.headline import (
+    Headline,
+    attributed,
+    headline_of,
+    not_covered,
+    notes_on_witnesses,
+    proofs,
+)
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of
-from comity.node.audit.templates import Demand, templates
+from comity.node.audit.statement import Audit
+from comity.node.audit.tally import TOTALS, Tally
+from comity.node.audit.templates import Demand
 from comity.node.audit.verdict import Verdict
-from comity.node.messages.escaping import visible
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.toml_values import date_of
 
-SHOWN_MAX: Final = 1_000
 GROUPS_MAX: Final = 50
 """Lines of a table that counts rows."""
 DAYS_MAX: Final = 93
 """A longer time is drawn by months."""
-_USUAL: Final = ("execute", "voted")
 _COLOURS: Final = {
     "result_waits": "defer",
     "deleted": "withdrawn",
@@ -35,82 +41,13 @@ _COLOURS: Final = {
     "result_approved": "approved",
     "result_declined": "declined",
 }
-"""Outcomes that have the colour of another. The style sheet is a part of the pages that earlier releases signed."""
-_TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "requester", "orchestrator")))
-_LOOKED: Final = (
-    "<h2>Completeness</h2><p>The node numbers the records that it signs, and has looked for gaps since the"
-)
+"""Outcomes that have the colour of another."""
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
-_ON_PHONES: Final = """\
-@media screen and (max-width: 40rem) {
-  body, th, td { overflow-wrap: anywhere; }
-  time, .word { white-space: normal; }
-  .wide > * > tr, .wide > * > tr > * { display: block; }
-}
-"""
-"""The style that only pages with a verdict have."""
-
-
-class Audit(Statement, kw_only=True):
-    """The statement of a report.
-
-    Attributes:
-        totals: the number of rows, by outcome.
-        epochs: by number, the files of each epoch under which something was decided, without their endings.
-    """
-
-    question: Question
-    coverage: Coverage
-    log: Stated | None = None
-    totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies it
-    epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
-
-
-class Tally:
-    """Counts rows, and keeps those that the page shows."""
-
-    def __init__(self, question: Question) -> None:
-        self.template = templates().get(question.template)
-        demands = (*_TOTALS, *(self.template.demands if self.template is not None else ()))
-        self.groups = {(each.by, each.outcomes): Counter[tuple[str, ...]]() for each in demands if each.by}
-        self.days = Counter[tuple[str, str]]()
-        self.epochs: set[int | None] = set()
-        self.rows = self.unproved = self.with_findings = 0
-        self.old = OldVersions()
-        self._kept: dict[bool, list[Row]] = {True: [], False: []}
-
-    def add(self, row: Row) -> None:
-        self.rows += 1
-        self.unproved += not row.bundle
-        self.days[row.at[:10], row.outcome] += 1
-        self.epochs.add(row.epoch)
-        self.old.add(row)
-        for (by, outcomes), counts in self.groups.items():
-            if not outcomes or row.outcome in outcomes:
-                counts[tuple(_value(row, name) for name in by)] += 1
-        self.with_findings += bool(row.found_since)
-        is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
-        kept = self._kept[row.outcome in _USUAL and not is_notable]
-        if len(kept) < SHOWN_MAX:
-            kept.append(row)
-
-    def totals(self) -> dict[str, int]:
-        found = Counter[str]()
-        for (_, outcome), count in self.days.items():
-            found[outcome] += count
-        return {outcome: found[outcome] for outcome in OUTCOMES if found[outcome]}
-
-    def shown(self) -> list[Row]:
-        """The rows of the page. If there are too many, plain permits are left out first."""
-        return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)
-
-
-def _value(row: Row, name: str) -> str:
-    return row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))
+_TONES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
 
 
 def _text(value: object) -> str:
-    return html.escape(visible(str(value)))
+    return html.escape(visible_on_page(str(value)))
 
 
 def _time(at: str) -> str:
@@ -125,55 +62,77 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "")
 
 
 def _list(texts: Iterable[str]) -> str:
-    return f"<ul>{''.join(f'<li>{_text(each)}</li>' for each in texts)}</ul>"
+    items = "\n".join(f"<li>{_text(text)}</li>" for text in texts)
+    return f"<ul>{items}</ul>" if items else ""
 
 
 def _outcome(outcome: str) -> str:
     return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
 
 
-def page_of(audit: Audit, tally: Tally, verdict: Verdict | None) -> bytes:
-    """The page. A report of an earlier release has no verdict, and its page keeps its bytes."""
+def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
+    """The page. The verdict knows only the witnesses that are members."""
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
     title = _text(tally.template.title if tally.template is not None else "Decisions about data")
-    question = audit.question
-    begin = f"from {_time(date_of(question.since))}" if question.since else "from the beginning"
+    headline = headline_of(audit, verdict, tally.unproved)
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
-        f"<title>{title}</title><style>\n{style}{_ON_PHONES if verdict else ''}</style></head><body><h1>{title}</h1>",
-        f'<p class="by">Signed by {_text(audit.member)} at {_time(date_of(audit.made))}, in the coalition',
-        f"<i>{_text(audit.coalition)}</i>. All times are UTC.</p>",
-        f"<p>The report has the requests and copies {begin} to {_time(date_of(question.before - 1))}.</p>",
-        _list(f"Only with the {name}: {values}" for name, values in question.conditions()),
-        *_opening(audit, verdict),
+        f"<title>{title}</title><style>\n{style}</style></head><body><header><h1>{title}</h1>",
+        *_first_screen(audit, verdict, headline),
+        "</header>",
+        *_reasons(audit, verdict, headline),
         *_totals(audit, tally),
         *_demands(tally),
-        *_coverage(verdict.coverage if verdict else audit.coverage, audit, tally),
+        *_log(audit, verdict),
+        *_policies(audit, tally),
+        *_operators_word(audit, verdict),
         *_decisions(tally),
         "</body></html>\n",
     ]
     return "\n".join(parts).encode()
 
 
-def _opening(audit: Audit, verdict: Verdict | None) -> Iterator[str]:
-    is_green = verdict.is_green if verdict else audit.coverage.is_complete
-    headline = verdict.headline() if verdict else audit.coverage.in_words()
-    yield f'<p class="verdict{"" if is_green else " open"}">{_text(headline)}</p>'
-    if verdict is not None:
-        yield _list([*verdict.coverage.missing[:GROUPS_MAX], *verdict.reasons()])
-        events = [
-            (_time(date_of(e.at)), _text(e.text), f'<span class="word">{e.record[:16]}</span>')
-            for e in verdict.timeline
-        ]
-        yield "<h2>Changes of control</h2>"
-        yield (
-            _table(("time", "change", "record"), events, "wide")
-            if events
-            else f"<p>{verdict.no_events()}</p>"
-        )
-        yield f"<h2>Log and witnesses</h2>{_list(verdict.sentences())}"
+def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+    question = audit.question
+    begin = f"from {_time(date_of(question.since))}" if question.since else "from the beginning"
+    yield f'<p class="by">The operator, {_text(audit.member)}, signed this report at {_time(date_of(audit.made))}, in'
+    yield f"the coalition <i>{_text(audit.coalition)}</i>. All times are UTC.</p>"
+    yield f"<p>The period: requests to make or copy data {begin} to {_time(date_of(question.before - 1))}.</p>"
+    yield _list(
+        f"The operator's filter: only with the {name}: {values}" for name, values in question.conditions()
+    )
+    yield f'<p class="{_TONES[headline.tone]}">'
+    for answer in headline.answers:
+        first, *others = answer.reasons
+        more = " More reasons follow below." if others else ""
+        yield f'<span class="answer"><b>{_text(answer.in_words())}</b> {_text(first)}{more}</span>'
+    yield "</p><p>Rely on this page only after <code>comity verify FOLDER --fingerprint FINGERPRINT</code> has checked"
+    yield "it. Get the fingerprint from a member, apart from the report.</p>"
+    yield f"<h2>Not covered</h2>{_list(not_covered(audit, verdict))}"
+
+
+def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+    if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
+        yield f"<h2>More reasons for a no</h2>{_list(more)}"
+    coverage = verdict.coverage
+    if coverage.missing_count:
+        yield f"<h2>Findings</h2>{_list(attributed(finding, audit) for finding in coverage.missing)}"
+    if unnamed := coverage.missing_count - len(coverage.missing):
+        yield f"<p>{unnamed:,} further findings are not named.</p>"
+
+
+def _log(audit: Audit, verdict: Verdict) -> Iterator[str]:
+    events = [
+        (_time(date_of(event.at)), _text(event.text), f'<span class="word">{event.record[:16]}</span>')
+        for event in verdict.timeline
+    ]
+    yield "<h2>Changes of control</h2>"
+    yield _table(("time", "change", "record"), events, "wide") if events else f"<p>{verdict.no_events()}</p>"
+    yield "<h2>Log and witnesses</h2><p>The operator's node logs each record that it signs. A witness cosigns that log,"
+    yield "so that nobody can change it later. A witness does not check that the records are true.</p>"
+    yield _list(proofs(audit, verdict))
 
 
 def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
@@ -183,6 +142,10 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         return
     lines = [(_outcome(name), OUTCOMES[name], f"{count:,}") for name, count in audit.totals.items()]
     yield _table(("outcome", "meaning", "rows"), [*lines, ("<b>all</b>", "", f"<b>{tally.rows:,}</b>")])
+    if tally.unproved:
+        yield f"<p>The tables count {tally.unproved:,} rows that no bundle proves. Those are the operator's word.</p>"
+    if tally.outside:
+        yield f"<p>A request has all of its rows here. Rows outside of the period or the filter: {tally.outside:,}.</p>"
     if tally.with_findings:
         yield '<p class="verdict open">'
         yield f"Rows with a finding on a key, an approval or a version: {tally.with_findings:,}."
@@ -195,7 +158,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
     yield "<h2>Purposes and requesters</h2>"
-    yield from (_counted(tally, each) for each in _TOTALS)
+    yield from (_counted(tally, each) for each in TOTALS)
 
 
 def _counted(tally: Tally, demand: Demand) -> str:
@@ -259,42 +222,38 @@ def _demands(tally: Tally) -> Iterator[str]:
     yield _table(("demand", "the records show", "the records cannot show"), lines, "wide")
 
 
-def _coverage(found: Coverage, audit: Audit, tally: Tally) -> Iterator[str]:
-    if audit.log is not None:
-        yield "<h2>Completeness</h2><p>The section on the log says what is proved. The node has also checked its whole"
-        yield "store, and asked any other members for their votes. These two results are its own word.</p>"
-    elif found.votes or found.unasked:
-        yield _LOOKED
-        yield "beginning of the period. It has also asked the other members for their votes. Both results are its own"
-        yield "word. To check them, ask another member for the same report.</p>"
-    else:
-        yield _LOOKED
-        yield "beginning of the period. The result is its own word: there is no other member to ask.</p>"
-    unnamed = found.missing_count - len(found.missing)
-    yield _list(
-        [
-            *found.missing,
-            *([f"{unnamed:,} further findings are not named."] if unnamed else []),
-            *(f"Votes of {member} that were compared: {count:,}." for member, count in found.votes.items()),
-            *(
-                f"The votes of {member} were not all compared: {why}."
-                for member, why in found.unasked.items()
-            ),
-            *([f"Rows that no bundle proves: {tally.unproved:,}."] if tally.unproved else []),
-        ]
-    )
-    yield f"<h2>Not covered</h2>{_list(found.uncovered)}<h2>Policies that applied</h2>"
+def _policies(audit: Audit, tally: Tally) -> Iterator[str]:
+    yield "<h2>Policies that applied</h2>"
     yield _list(f"Epoch {number}: {', '.join(names)}" for number, names in audit.epochs.items())
-    yield "<p>The folder <code>policies</code> has their texts, and those of the owners' policies. The command"
-    yield "<code>comity verify FOLDER</code> checks the files of this report against the signed records.</p>"
+    yield "<p>An epoch is a version of the coalition's configuration. The folder <code>policies</code> has these texts,"
+    yield "and those of the owners' policies.</p>"
+    if tally.unproved:
+        yield "<p>Some rows have no bundle, so these texts are the operator's word.</p>"
+
+
+def _operators_word(audit: Audit, verdict: Verdict) -> Iterator[str]:
+    coverage = audit.coverage
+    yield "<h2>The operator's word</h2><p>No record proves the time of this report, or the text in the box below. The"
+    yield "operator has chosen the period and any filter. People's names are the operator's word, or that of the member"
+    yield "that issued their credential. All else that is not marked follows from signed records.</p>"
+    notes = (
+        *coverage.uncovered,
+        *(
+            f"Votes of {member} that the node compared: {count:,}."
+            for member, count in coverage.votes.items()
+        ),
+        *(f"The votes of {member} were not all compared: {why}." for member, why in coverage.unasked.items()),
+        *notes_on_witnesses(verdict),
+    )
+    yield f'<div class="word-of">{_list(notes)}</div>'
 
 
 def _decisions(tally: Tally) -> Iterator[str]:
     shown = tally.shown()
     yield "<h2>Decisions</h2>"
     if len(shown) < tally.rows:
-        yield f"<p>These are {len(shown):,} of {tally.rows:,} rows. Plain permits were left out first, and then later"
-        yield "rows. decisions.csv has all of them.</p>"
+        yield f"<p>These are {len(shown):,} of {tally.rows:,} rows. Plain permits were left out first, and then the"
+        yield "last rows of decisions.csv, whose order the operator chooses. That file has all rows.</p>"
     yield _table(("time", "outcome", "decision"), map(_decision, shown), "wide")
 
 
@@ -303,10 +262,15 @@ def _decision(row: Row) -> tuple[str, str, str]:
         "Classes": ", ".join(row.classes),
         "Classes of inputs": ", ".join(row.input_classes),
         "Votes": ", ".join(row.votes),
-        "Rows withheld": row.rows_withheld or "",
+        "Rows withheld, by the operator's word": row.rows_withheld or "",
         "Epoch": cell_of(row.epoch),
         "Record": row.record[:16],
     }
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
     own = f"<small><b>{_text(row.own_word)}</b></small>" if row.own_word else ""
-    return _time(row.at), _outcome(row.outcome), f"{_text(row.text)}<small>{_text(details)}</small>{own}"
+    mark = "" if row.bundle else "<b>The operator's word:</b> "
+    return (
+        _time(row.at),
+        _outcome(row.outcome),
+        f"{mark}{_text(row.text)}<small>{_text(details)}</small>{own}",
+    )

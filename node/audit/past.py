@@ -8,6 +8,7 @@ from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.policy.rules import compile_rules
+from comity.node.audit.frozen_text import without_new_characters
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
 from comity.protocol.editions import Edition
@@ -172,5 +173,5 @@ class Past:
             else:
                 said = obligation_form(Obligation(term.code, shown)).message
             label = {Cause: "Cause", Need: "Missing", Obligation: "Obligation"}[type(term)]
-            self._sentences[key] = f"{label}: {(said or term.code).rstrip('.')}."
+            self._sentences[key] = without_new_characters(f"{label}: {(said or term.code).rstrip('.')}.")
         return self._sentences[key]

@@ -9,7 +9,7 @@ import msgspec
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.node.audit.rows import Row
 from comity.protocol.extracts import source_of
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.identifiers import Timestamp, pattern_matches
 from comity.protocol.spelling import asset_spelled
 
 
@@ -21,8 +21,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         names: whether people are named.
     """
 
-    since: int
-    before: int
+    since: Timestamp
+    before: Timestamp
     classes: tuple[str, ...] = ()
     assets: tuple[str, ...] = ()
     purposes: tuple[str, ...] = ()

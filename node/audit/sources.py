@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.offline import Told
 from comity.node.audit.bundling import Bundler
-from comity.node.audit.coverage import Coverage, check_own, check_votes, uncovered
+from comity.node.audit.coverage import Coverage, check_votes, uncovered
 from comity.node.audit.folder import ROOTS, Statement, sign
 from comity.node.audit.past import Past
 from comity.node.client import NodeError
@@ -24,6 +25,11 @@ from comity.node.home.restores import undone
 from comity.node.signing.hand import Hand, now
 from comity.node.store.history import History, history
 from comity.protocol.errors import ConfigError
+
+LAG_MAX_S: Final = 30
+"""A report waits for a witness whose clock is so far behind."""
+_VOTES_ARRIVE_S: Final = 0.1
+"""A vote states the time of its ask, and so may belong to the second before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +48,8 @@ class Sources:
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
     def cover(self, found: Coverage, since: int, before: int, pruned: int, told: Told) -> None:
-        """Look for missing records since the time `pruned`. Call this before anything is fetched."""
+        """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
-        told("looking for gaps among the node's own records", 0, 0)
-        check_own(found, self.store, since, pruned)
         epochs = list(self.past.epochs.values())
         members = [{each.id for each in epoch.members} for epoch in epochs]
         has_others, has_partners = self.hand.home.has_several, any(each != {own} for each in members)
@@ -101,6 +105,20 @@ def checkpoint(hand: Hand) -> Checkpointed:
         if config.witness_partners and hand.home.has_several and len(hand.coalition().members) == 1:
             named.append("The partners")
         return {"cosigned": [], "problems": dict.fromkeys(named, "the node does not run")}
+
+
+def cosigned_until(hand: Hand, before: int) -> Checkpointed:
+    """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
+    asked = checkpoint(hand)
+    for _ in range(2 if asked["cosigned"] else 0):
+        with history(hand.home.store_at(hand.config().store), hand.coalition_id()) as store:
+            lags = [before - at for name, at in store.cosigned_at().items() if name in asked["cosigned"]]
+        lag = max((lag for lag in lags if lag <= LAG_MAX_S), default=0)
+        if lag <= 0:
+            break
+        time.sleep(lag - time.time() % 1 + _VOTES_ARRIVE_S)
+        asked = checkpoint(hand)
+    return asked
 
 
 @contextmanager

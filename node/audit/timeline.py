@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
@@ -24,6 +24,8 @@ from comity.protocol.spelling import with_article
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.toml_values import date_of
 
+Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
+"""The parts of the headline."""
 NAMED_MAX: Final = 20
 """Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
 _LOGGED: Final = frozenset(kinds_with("logged"))
@@ -51,11 +53,18 @@ class Event(msgspec.Struct, frozen=True):
     text: str
 
 
+class Doubt(msgspec.Struct, frozen=True):
+    """A reason why some parts of the headline say no."""
+
+    text: str
+    parts: tuple[Part, ...] = ("enforced", "whole")
+
+
 class Timeline(msgspec.Struct, frozen=True):
-    """The events of a period in the order of the log, and in sentences why the headline is not green."""
+    """The events of a period in the order of the log, and its doubts."""
 
     events: list[Event]
-    exceptions: list[str]
+    doubts: list[Doubt]
 
 
 class Arrival(msgspec.Struct, frozen=True):
@@ -93,11 +102,13 @@ def timeline_of(
         events.append(_event(record, f"audit_mode_{what}", text))
     places = {each.id.hex(): place for place, each in enumerate(records)}
     observed, lacking = (
-        list(dict.fromkeys(text for first, last, text in spans if first < before and since <= last))
+        list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
         for spans in (_observed_spans(controls, changes, before), _lacking_spans(controls))
     )
     if (more := len(observed) - NAMED_MAX) > 0:
-        observed[NAMED_MAX:] = [f"This list leaves out {more} more of the times in audit mode."]
+        observed[NAMED_MAX:] = [
+            Doubt(f"This list leaves out {more} more of the times in audit mode.", ("enforced",))
+        ]
     # The first log begins before it takes the epochs that are older than itself.
     begun = min((each.header.at for each in controls), default=0)
     places |= {each.id.hex(): -1 for each in records if each.id in past.epochs and each.header.at < begun}
@@ -157,7 +168,7 @@ def _lost(record: Stored) -> str:
     return f"Records were lost: the store holds {held} of an earlier log, and cannot prove its checkpoint of {signed}."
 
 
-def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, str]]:
+def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt]]:
     """The times about which the log may not say everything: the first second, the last second, and why."""
     pruned = 0
     # By log: the last time up to which it is known to be whole, and the beginning of the next log.
@@ -167,25 +178,26 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, str]]
         claim, said, at = each.body.claim, each.body.parameters, each.header.at
         pruned = max(pruned, number_in(said, "before" if claim == "pruned" else "pruned"))
         if said.get("earlier"):
-            yield (
-                0,
-                at,
-                f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets.",
-            )
+            text = f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets."
+            yield 0, at, Doubt(text, ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(said.get("log"), (0, max(at, last))), _lost(each)
+            yield *ends.get(said.get("log"), (0, max(at, last))), Doubt(_lost(each))
         if claim == "log_begins":
             backup, restored = number_in(said, "backup"), number_in(said, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = said.get("log"), date_of(at)
             if restored:
-                yield min(backup, restored, at), max(backup, restored, at), _restored(each)
+                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restored(each))
             if said.get("cause") == "lost":
-                yield 0, at, f"The node's store was lost. Records from before {when} may be missing."
+                yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
             if said.get("cause") == "upgrade":
-                yield 0, at, f"The log began at {when}. The earlier release kept no record of audit mode."
+                yield (
+                    0,
+                    at,
+                    Doubt(f"The log began at {when}. The earlier release kept no record of audit mode."),
+                )
         last = max(last, at)
-    yield 0, pruned - 1, f"Records from before {date_of(pruned)} were pruned."
+    yield 0, pruned - 1, Doubt(f"Records from before {date_of(pruned)} were pruned.", ("whole",))
 
 
 def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode]]:
@@ -198,7 +210,7 @@ def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode
 
 def _observed_spans(
     controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int
-) -> Iterator[tuple[int, int, str]]:
+) -> Iterator[tuple[int, int, Doubt]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
     times = [max(each.header.at, number_in(each.body.parameters, "latest")) for each in controls]
     latest = dict(zip((each.id for each in controls), accumulate(times, max), strict=True))
@@ -209,7 +221,7 @@ def _observed_spans(
             first = earliest[record.id]
             until = f"to {date_of(latest[end.id])}" if end is not None else "on, and has not ended"
             text = f"Audit mode was on from {date_of(first)} {until}. Rules were not enforced for {_assets(mode)}."
-            yield first, latest[end.id] if end is not None else before, text
+            yield first, latest[end.id] if end is not None else before, Doubt(text, ("enforced",))
 
 
 def _assets(mode: AuditMode) -> str:

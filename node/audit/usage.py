@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.folder import Statement, decoded, wrong
+from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
 from comity.node.audit.matters import READ_MAX
 from comity.node.audit.past import Past
 from comity.node.audit.sheets import MARK, line_of
@@ -99,6 +99,8 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
     """
     if not {LINES, CSV} <= statement.files.keys():
         raise wrong(f"the statement lists no {LINES} or no {CSV}")
+    for name in sorted(statement.files.keys() - {LINES, CSV, ROOTS}):
+        raise wrong(f"the statement is about usage, and lists {name}")
     with (folder / LINES).open("rb") as file:
         lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
     named = [made for line in lines for made, _ in line.records]

@@ -1,22 +1,16 @@
-"""The result of the check of a report's log, and its words. `completeness` derives it."""
+"""The result of the check of a report's log. `completeness` derives it, and `headline` puts it into words."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import msgspec
 
 from comity.node.audit.coverage import Coverage
 from comity.node.audit.log_files import Mark
-from comity.node.audit.timeline import Event
+from comity.node.audit.timeline import Doubt, Event, Part
 from comity.node.store.history import Stored
-from comity.protocol.toml_values import date_of
-
-_SHOWS: Final = {
-    "rows": "Apart from signed prunings and losses, the period lacks no record, and no request lacks its rows.",
-    "records": "The report has a filter. Its log shows only that no record is missing, not that all rows are here.",
-}
+from comity.protocol.governance import Epoch
 
 
 class Log(msgspec.Struct, frozen=True):
@@ -33,7 +27,10 @@ class Log(msgspec.Struct, frozen=True):
 
 
 class Witness(msgspec.Struct, frozen=True):
-    """A key that has cosigned the first `records` leaves. `member` is empty unless a certificate names the key."""
+    """A key that has cosigned the first `records` leaves.
+
+    `member` is empty unless a certificate names the key. `confirmed`: it is a member's, or the reader has named it.
+    """
 
     name: str
     member: str
@@ -41,6 +38,7 @@ class Witness(msgspec.Struct, frozen=True):
     since: int
     until: int
     records: int
+    confirmed: bool
 
 
 class Late(msgspec.Struct, frozen=True):
@@ -54,24 +52,44 @@ class Late(msgspec.Struct, frozen=True):
     own: bool
 
 
+class Confirmation(msgspec.Struct, kw_only=True):
+    """How far the witnesses that count confirm a period.
+
+    Attributes:
+        until: by member or named key, the last second up to which it has cosigned all records. 0 if it cannot tell.
+        members: the other members at the time of the report.
+        unconfirmed: the keys that have cosigned, and do not count.
+        is_alone: whether the coalition has had one member since the period began.
+    """
+
+    until: dict[str, int] = {}
+    members: list[str] = []
+    unconfirmed: list[str] = []
+    is_alone: bool = False
+
+
 class Verdict(msgspec.Struct, kw_only=True):
     """The state of a report's log.
 
     Attributes:
         coverage: the findings that follow from the files, and then those that the node states.
-        exceptions: the other reasons why the headline is not green. `remarks` do not change the headline.
+        doubts: the other reasons why `enforced` is false. Those without parts are about witnesses.
+        gaps: why the rows may be wrong although the log is whole. `remarks` do not change the headline.
         records: those of the timeline, of all time, in the order of the log.
         shows: what the headers prove to be complete, if there are no findings.
-        unwitnessed: the number of records after the newest cosignature.
+        unwitnessed: the number of records after the newest cosignature that counts.
         two_histories: the logs, of any member, for which the report has a proof of two histories.
     """
 
     coverage: Coverage = msgspec.field(default_factory=Coverage)
-    exceptions: list[str] = []
+    doubts: list[Doubt] = []
+    gaps: list[str] = []
+    confirmation: Confirmation = msgspec.field(default_factory=Confirmation)
     remarks: list[str] = []
     timeline: list[Event] = []
     records: dict[bytes, Stored] = {}
     marks: list[Mark] = []
+    epochs: list[Epoch] = []
     logs: list[Log] = []
     shows: Literal["rows", "records", "ids"] = "ids"
     witnesses: list[Witness] = []
@@ -81,15 +99,18 @@ class Verdict(msgspec.Struct, kw_only=True):
     own_late_count: int = 0
     two_histories: list[str] = []
 
-    def reasons(self) -> list[str]:
-        """The sentences under the headline, except for the findings."""
+    def doubt(self, text: str, *parts: Part) -> None:
+        self.doubts.append(Doubt(text, parts))
+
+    def reasons(self) -> list[Doubt]:
+        """All doubts, with those that late records and the node's own notes raise."""
         late = (
             f"Late records of the node's own key: {self.own_late_count}. No checkpoint confirms their times."
         )
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
         is_known = self.witnesses or any(each.what == "restore" for each in self.timeline)
         copied = [] if is_known else self.coverage.restores()
-        return [*self.exceptions, *[late][: self.own_late_count], *copied]
+        return [*self.doubts, *[Doubt(late, ("whole",))][: self.own_late_count], *map(Doubt, copied)]
 
     @property
     def has_losses(self) -> bool:
@@ -109,40 +130,18 @@ class Verdict(msgspec.Struct, kw_only=True):
         )
 
     @property
-    def is_green(self) -> bool:
+    def is_undoubted(self) -> bool:
+        """The value of `enforced` in `--json`."""
         return not self.coverage.missing_count and not self.reasons()
 
-    def headline(self) -> str:
+    def in_words(self) -> str:
+        """The headline of the earlier forms, which `--json` keeps."""
         if self.coverage.missing_count:
             return f"The history is not whole. Findings: {self.coverage.missing_count}."
-        if not self.is_green:
+        if not self.is_undoubted:
             return "This report does not show that rules were enforced, and the log whole, for the entire period."
-        alone = "" if self.witnesses else " No witness confirms this."
+        alone = "" if self.confirmation.until else " No witness confirms this."
         return f"Rules were enforced, and the log is whole and unpruned, for the entire period.{alone}"
-
-    def sentences(self) -> Iterator[str]:
-        """How far the log is proved, and by whom."""
-        if self.shows in _SHOWS and not self.coverage.missing_count:
-            yield _SHOWS[self.shows]
-        for each in self.witnesses:
-            who = (
-                f"the member {each.member}"
-                if each.member
-                else f"the key {each.key}, which the report states,"
-            )
-            yield f"Witnessed by {who} from {date_of(each.since)} until {date_of(each.until)}: {each.records} records."
-        if self.logs:
-            total = sum(each.size for each in self.logs)
-            node = self.logs[-1].node.removeprefix("spiffe://") or "the node"
-            yield f"Records in the log of {node}: {total}. Not witnessed, and so only its word: {self.unwitnessed}."
-        yield from self.remarks
-        if self.late_count:
-            yield f"Late records: {self.late_count}."
-        for one in self.late:
-            yield (
-                f"Late: the {one.kind.replace('_', ' ')} {one.record[:16]} of {one.member} states {date_of(one.at)},"
-                f" and the log still lacked it at {date_of(one.absent)}."
-            )
 
     def value(self) -> dict[str, Any]:
         """The keys of `--json`."""
@@ -150,5 +149,7 @@ class Verdict(msgspec.Struct, kw_only=True):
             name: getattr(self, name)
             for name in self.__struct_fields__[self.__struct_fields__.index("logs") :]
         }
-        log |= {"headline": self.headline(), "exceptions": self.reasons()}
-        return dict(msgspec.to_builtins({"enforced": self.is_green, "timeline": self.timeline, "log": log}))
+        log |= {"headline": self.in_words(), "exceptions": [doubt.text for doubt in self.reasons()]}
+        return dict(
+            msgspec.to_builtins({"enforced": self.is_undoubted, "timeline": self.timeline, "log": log})
+        )

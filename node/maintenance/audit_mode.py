@@ -15,9 +15,10 @@ import msgspec
 import structlog
 
 from comity.node.client.observed import Observed, read_observed
+from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
-from comity.node.core.own_log import controls, write_control
+from comity.node.core.own_log import controls, placed_controls, write_control
 from comity.node.facts.audit_mode import AuditMode, audit_modes
 from comity.node.home.home import Home, read_noted
 from comity.node.home.owner_files import write_file
@@ -31,7 +32,7 @@ class SignedAuditMode:
     """The value of `Core.observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
 
     Attributes:
-        followed: the wish and the policies for which `signed` was found.
+        followed: the wish, the day and the policies for which `signed` was found.
     """
 
     def __init__(self, home: Home) -> None:
@@ -68,7 +69,11 @@ def follow_audit_mode(core: Core, governed: Mapping[str, Any] | None = None) -> 
     if not isinstance(own, SignedAuditMode):
         return
     wish, cores = own.wish(), core.coalitions.present()
-    state = (wish, [(each.holdings.epoch.number, len(each.policies)) for each in cores])
+    state = (
+        wish,
+        core.clock.now() // DAY_S,
+        [(each.holdings.epoch.number, len(each.policies)) for each in cores],
+    )
     if governed is None and state == own.followed:
         return
     noted = read_noted(own.home)
@@ -108,9 +113,17 @@ def _is_stated(core: Core, observed: Observed) -> bool:
     return last == _statement(core, observed) if core.policies else last != AuditMode()
 
 
+def _is_due_again(core: Core, wish: Observed) -> bool:
+    """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
+    if _statement(core, wish) == AuditMode():
+        return False
+    today = core.clock.now() // DAY_S
+    return all(at // DAY_S != today for _, at, _ in placed_controls(core.store, "audit_mode"))
+
+
 def _sign(core: Core, wish: Observed, *, is_first: bool) -> None:
     """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
-    if not is_first and _is_stated(core, wish):
+    if not is_first and _is_stated(core, wish) and not _is_due_again(core, wish):
         return
     store, now, newest = core.store, core.clock.now(), core.log.newest()
     # A clock that was set back must not shorten the time in audit mode.

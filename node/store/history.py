@@ -21,6 +21,7 @@ from comity.protocol.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, 
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import Timestamp, has_form, sha256
 from comity.protocol.kinds import KINDS, Kind
+from comity.protocol.limits import INT_MAX
 from comity.protocol.toml_values import date_of
 
 PAGE: Final = 200
@@ -28,8 +29,9 @@ PAGE: Final = 200
 _PARTS: Final = "SELECT id, header, signatures, body FROM"
 _GAPS: Final = """
 SELECT before, own_index FROM (
-    SELECT own_index, lag(own_index, 1, -1) OVER (ORDER BY own_index) AS before FROM records
-    WHERE coalition = ? AND log = ? AND own_index IS NOT NULL AND typeof(own_index) = 'integer'
+    SELECT own_index, lag(own_index, 1, ?3 - 1) OVER (ORDER BY own_index) AS before FROM records
+    WHERE coalition = ?1 AND log = ?2 AND own_index >= ?3 AND own_index < ?4
+    AND own_index IS NOT NULL AND typeof(own_index) = 'integer'
 ) WHERE own_index > before + 1
 """
 
@@ -102,13 +104,20 @@ def heading_of(record: bytes, data: object) -> Heading | None:
 def _stored(row: Row) -> Stored | None:
     """The record in a row; None if its body was erased, or cannot be read."""
     header = heading_of(row[0], row[1])
+    if header is None or not isinstance(row[2], bytes):
+        return None
+    return with_body(row[0], header, row[1:4])
+
+
+def with_body(record: bytes, header: Heading, parts: tuple[bytes, bytes, bytes]) -> Stored | None:
+    """A record whose header is known to be sound; None unless the last of its parts is its body."""
     try:
-        if header is None or not isinstance(row[2], bytes) or sha256(row[3]) != header.body.digest:
+        if sha256(parts[2]) != header.body.digest:
             return None
-        body = _BODIES[header.kind](row[3])
+        body = _BODIES[header.kind](parts[2])
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError):
         return None
-    return Stored(row[0], KINDS[header.kind], header, body, header.authority, row[1:4])
+    return Stored(record, KINDS[header.kind], header, body, header.authority, parts)
 
 
 def as_stored(data: bytes) -> Stored | None:
@@ -172,11 +181,11 @@ class History:
         statement = "SELECT count(*) FROM records WHERE kind = ? AND at >= ? AND at < ?"
         return int(self._run(statement, (kind, since, before)).fetchone()[0])
 
-    def gaps(self) -> Iterator[tuple[int, Stored | None, Stored | None]]:
+    def gaps(self, of_execution: range) -> Iterator[tuple[int, Stored | None, Stored | None]]:
         """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
-        for log in ("execution", "governance"):
-            for ends in self._run(_GAPS, (self.coalition, log)).fetchall():
+        for log, numbers in (("execution", of_execution), ("governance", range(INT_MAX))):
+            for ends in self._run(_GAPS, (self.coalition, log, numbers.start, numbers.stop)).fetchall():
                 before, after = (next(iter(self._all(where, self.coalition, log, i)), None) for i in ends)
                 self.read.clear()
                 yield ends[1] - ends[0] - 1, before, after
@@ -191,6 +200,12 @@ class History:
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         made = version.body
         return int(self._run(statement, (made.intent, made.asset, made.partition)).fetchone()[0])
+
+    def cosigned_at(self) -> dict[str, int]:
+        """By witness: the time of its newest cosignature."""
+        return dict(
+            self._run("SELECT witness, max(at) FROM witnessed WHERE typeof(at) = 'integer' GROUP BY 1")
+        )
 
     def pruned_before(self) -> int:
         """The time before which `comity node prune` has removed records; 0 if it never has."""

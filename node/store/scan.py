@@ -22,8 +22,10 @@ CREATE TEMP TABLE unfiled (subject, row, PRIMARY KEY (subject, row));
 CREATE TEMP TABLE matters (id PRIMARY KEY, at);
 CREATE INDEX matters_at ON matters (at, id);
 BEGIN;
+"""
+_FILED: Final = """
 INSERT INTO filed SELECT row, group_concat(hex(subject)) FROM subjects
-WHERE length(subject) = 32 AND typeof(subject) = 'blob' AND typeof(row) = 'integer' GROUP BY row;
+WHERE length(subject) = 32 AND typeof(subject) = 'blob' AND typeof(row) = 'integer' GROUP BY row
 """
 _LOGS: Final = """
 SELECT CAST(origin AS TEXT), CAST(first AS INTEGER), length(ahead) FROM logs
@@ -36,7 +38,8 @@ WHERE position >= ?
 _KEPT: Final = """
 WITH kept AS (SELECT * FROM checkpoints WHERE origin = ?1 AND note IS NOT NULL),
 early AS (SELECT * FROM kept WHERE size < coalesce((SELECT min(size) FROM kept WHERE at >= ?2), 9e18))
-SELECT CAST(note AS BLOB) FROM kept WHERE size = (SELECT min(size) FROM kept WHERE witnesses)
+SELECT CAST(note AS BLOB), CAST(at AS INTEGER), witnesses FROM kept
+WHERE size = (SELECT min(size) FROM kept WHERE witnesses)
 OR size >= coalesce((SELECT max(size) FROM early WHERE witnesses), (SELECT max(size) FROM early), 0) ORDER BY size
 """
 _WITNESSED: Final = """
@@ -45,7 +48,7 @@ SELECT CAST(key AS TEXT), CAST(note AS BLOB) FROM witnessed WHERE origin = ? AND
 _RECORDS: Final = """
 SELECT row, CAST(id AS BLOB), header, body, own_index, subjects, (SELECT min(place) FROM places WHERE id = +records.id),
 kind, at, member, coalition, log, arrival IS NOT NULL
-FROM records LEFT JOIN filed USING (row) WHERE row BETWEEN ? AND ? ORDER BY row LIMIT ?
+FROM {} LEFT JOIN filed USING (row) WHERE row BETWEEN ? AND ? ORDER BY row LIMIT ?
 """
 _COLUMNS: Final = ("kind", "at", "member", "coalition", "log", "arrival", "subjects")
 _LEAVES: Final = """
@@ -62,26 +65,41 @@ class Scan:
         kept, witnessed: by origin, the checkpoints that date the period, and each witness's key and newest note.
         is_set_back: whether the node has learned that its disk was set back.
         places: the first and the last place whose record states a time in the period.
+        numbers: those of the node's own records of execution that the scan covers.
     """
+
+    _SOURCE = "records"
 
     def __init__(self, store: History, since: int, before: int) -> None:
         self._store, self._period, self.places = store, (since, before), list[int]()
+        self.numbers = range(INT_MAX)
         self._run = run = store.connection.execute
         store.connection.isolation_level = None
         store.connection.executescript(_TABLES)
         self._rows = run("SELECT coalesce(min(row), 1), coalesce(max(row), 0) FROM records").fetchone()
         has_logs = run("SELECT 1 FROM sqlite_master WHERE name = 'logs'").fetchall()
         logs = run(_LOGS).fetchall() if has_logs else []
-        if logs:
-            run(_PLACES, (logs[0][1],))
-        ends, count = (*(each[1] for each in logs), INT_MAX), "SELECT count(*) FROM places WHERE position < ?"
-        before_end = [run(count, (each,)).fetchone()[0] for each in ends]
+        before_end = self._index([first for _, first, _ in logs])
         self.logs: dict[str, int] = {e[0]: before_end[n + 1] - before_end[n] for n, e in enumerate(logs)}
-        self.kept = {each: [row[0] for row in run(_KEPT, (each, since - LATE_S))] for each in self.logs}
+        self.kept = {
+            origin: self._needed(run(_KEPT, (origin, since - LATE_S)).fetchall()) for origin in self.logs
+        }
         self.witnessed = {each: run(_WITNESSED, (each,)).fetchall() for each in self.logs}
         self.is_set_back = any(each[2] for each in logs[-1:])
         run("COMMIT")
         run("CREATE INDEX places_id ON places (id)")
+
+    def _index(self, firsts: list[int]) -> list[int]:
+        """Fill the temporary tables. Returns the place of each log's first position, and the number of all leaves."""
+        self._run(_FILED)
+        for first in firsts[:1]:
+            self._run(_PLACES, (first,))
+        count = "SELECT count(*) FROM places WHERE position < ?"
+        return [self._run(count, (end,)).fetchone()[0] for end in (*firsts, INT_MAX)]
+
+    def _needed(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
+        """The notes for the report, of some with their time and their number of witnesses."""
+        return [note for note, _, _ in checkpoints]
 
     def records(
         self, add: Callable[[str], None], told: Callable[[str, int, int], object]
@@ -93,7 +111,7 @@ class Scan:
         """
         (first, last), (since, before) = self._rows, self._period
         while first <= last:
-            rows = self._run(_RECORDS, (first, last, _PAGE))
+            rows = self._run(_RECORDS.format(self._SOURCE), (first, last, _PAGE))
             told("checking the store", max(first, 0), last)
             found, first = list[tuple[bytes, Heading, int | None, bool]](), last + 1
             for row, record, data, body, own_index, subjects, place, *columns in rows:

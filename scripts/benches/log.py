@@ -48,6 +48,7 @@ RECORDS: Final = 6
 """Leaves of one decision: intent, ask, vote, permit, start and actuation."""
 YEAR_S: Final = 365 * DAY_S
 PROOFS: Final = 500
+SHORT_REPORTS: Final = 3
 UNITS: Final = {
     "inclusion": "ms",
     "consistency": "ms",
@@ -55,6 +56,10 @@ UNITS: Final = {
     "audit": "s",
     "verify": "s",
     "report_mb": "MB",
+    "audit_short": "s",
+    "verify_short": "s",
+    "report_short_mb": "MB",
+    "verify_after": "s",
     "upgrade": "s",
     "upgrade_mb": "MB",
     "start": "s",
@@ -119,26 +124,25 @@ def reports(coalition: Coalition, size: int, out: Path) -> Taken:
     """Let the node make the decisions of one more day, and time their report. Copied votes would not verify."""
     (home,) = coalition.homes
     coalition.restart(0)
-    since, client = date_of(int(time.time())), NodeClient.of_home(home.path, timeout_s=DECIDED_S)
+    client, taken = NodeClient.of_home(home.path, timeout_s=DECIDED_S), Taken()
+
+    def timed(name: str, *words: str | Path) -> None:
+        began = time.perf_counter()
+        subprocess.run([Path(sys.executable).with_name("comity"), *words], stdout=sys.stderr, check=True)
+        taken.setdefault(name, []).append(time.perf_counter() - began)
+
+    audit = ("audit", "--home", home.path, "--since", date_of(int(time.time())))
+    timed("earlier", *audit, "--out", out / "earlier")
     for number in range(size // RECORDS * DAY_S // YEAR_S):
         decide_and_make(client, f"plain/day-{number}", f"day-{number}")
-    taken = Taken()
-    for name, *words in (
-        ("audit", "--home", home.path, "--since", since, "--out", out),
-        ("verify", out, "--roots", home.roots),
-    ):
-        began = time.perf_counter()
-        ran = subprocess.run(
-            [Path(sys.executable).with_name("comity"), name, *words],
-            stdout=subprocess.PIPE,
-            text=True,
-            check=False,
-        )
-        taken[name] = [time.perf_counter() - began]
-        print(ran.stdout, file=sys.stderr)
-        if ran.returncode:
-            raise SystemExit(f"comity {name} has failed")
-    return taken | {"report_mb": [sum(each.stat().st_size for each in out.rglob("*")) / 1e6]}
+    short = ("_short", "--after", str(out / "earlier"))
+    for number, (ending, *after) in enumerate([("",), *[short] * SHORT_REPORTS]):
+        report = out / str(number)
+        timed(f"audit{ending}", *audit, *after, "--out", report)
+        timed(f"verify{ending}", "verify", report, "--roots", home.roots, "--require", "whole")
+        taken[f"report{ending}_mb"] = [sum(path.stat().st_size for path in report.rglob("*")) / 1e6]
+    timed("verify_after", "verify", out / "1", "--after", out / "earlier")
+    return taken
 
 
 def starts(coalition: Coalition, name: str, count: int) -> Taken:

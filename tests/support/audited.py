@@ -18,7 +18,9 @@ import trio
 
 from api_calls import approver, equip, found_wrong, make, released, step, submit
 from comity.node.audit import sources
-from comity.node.audit.page import Audit
+from comity.node.audit.report import Writer
+from comity.node.audit.statement import Audit
+from comity.node.audit.tables import rows_in, sheet_head, sheet_line
 from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
 from comity.protocol.governance import Release
 from comity.protocol.identifiers import sha256
@@ -73,12 +75,28 @@ def signed_again(folder: Path, house, name: str, old: str, new: str) -> Path:
     text = (copy / name).read_bytes()
     assert old.encode() in text
     (copy / name).write_bytes(text.replace(old.encode(), new.encode(), 1))
-    statement = msgspec.json.decode((copy / "statement.json").read_bytes(), type=Audit)
-    for each in copy.glob("statement.*"):
-        each.unlink()
+    return sign_again(copy, house)
+
+
+def sign_again(folder: Path, house, *, with_page: bool = False) -> Path:
+    """Sign a folder as it is. `with_page`: first make table, totals and page fit, as a changed program would."""
+    statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=Audit)
+    for path in folder.glob("statement.*"):
+        path.unlink()
     with sources.sources(hand_of(house.home), names=False) as given:
-        given.sign(copy, statement)
-    return copy
+        if with_page:
+            writer, rows = (
+                Writer(folder, statement, given.store, given.past, given.bundler),
+                list(rows_in(folder)),
+            )
+            for row in rows:
+                writer.tally.add(row)
+            lines = (sheet_line(statement, row) for row in rows)
+            (folder / "decisions.csv").write_bytes(sheet_head(statement) + b"".join(lines))
+            statement.totals = writer.tally.totals()
+            writer.conclude(lambda *_: None)
+        given.sign(folder, statement)
+    return folder
 
 
 @dataclass

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import difflib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 
+from comity.node.cli.provenance.report_words import coverage_value, rows_in_words, say_coverage, say_verdict
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import Here, flag, option
 from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, when
+from comity.node.cli.terminal.words import counted
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import whole_pattern
+from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.audit.coverage import Coverage
+    from comity.node.audit.continuity import EarlierReport
     from comity.node.audit.past import Past
     from comity.node.audit.question import Question
     from comity.node.audit.report import Writer
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
     from comity.node.store.history import History
 
 app = new_app()
-SAID_MAX: Final = 20
-"""Findings that are printed. The page and `--json` have more."""
 Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
 Until = Annotated[str, option("TIME", "The last day or moment, which is included. Default: now.")]
 Names = Annotated[bool, flag("--names", "Name people. Without it, a number stands for each person.")]
@@ -56,6 +55,7 @@ def period_of(since: str, until: str, now: int) -> tuple[int, int]:
     "audit",
     "comity audit --class personal --since 2026-11-01 --until 2026-11-30 --out november",
     "comity audit --template gdpr-30 --since 2026-01-01 --out article-30",
+    "comity audit --after november --out december",
     statuses="Exit status: 0 written; 1 written, and records are missing or changed; 2 an option is wrong.",
 )
 def audit(
@@ -85,6 +85,13 @@ def audit(
             "Add the demands of one law, such as gdpr-30 or hipaa, beside the records that answer them.",
         ),
     ] = None,
+    after: Annotated[
+        Path | None,
+        option(
+            "REPORT",
+            "The auditor's last report. Write a short report that continues it, by default from its end.",
+        ),
+    ] = None,
     names: Names = False,
     no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
 ) -> None:
@@ -93,14 +100,17 @@ def audit(
     A row has to meet every condition. If you repeat a condition, one of its values is enough. The command reads the
     store. If the node runs, it first has its log cosigned, and asks the other members for their votes.
     """
+    from comity.node.audit import sources
+    from comity.node.audit.continuity import earlier_report
     from comity.node.audit.question import Question
-    from comity.node.audit.sources import checkpoint, sources
 
     hand, names = at.hand(), names or bool(person)
-    asked = checkpoint(hand)
-    with sources(hand, names=names) as given:
-        begin, end = period_of(since, until, given.past.now)
-        member, domains = given.past.member, hand.domains()
+    member, domains, now = hand.config().member, hand.domains(), sources.now()
+    with earlier_report(after, hand.coalition_id(), member) as earlier:
+        if earlier is not None and not since:
+            # Records of its last second may have come after that report.
+            since = date_of(min(earlier.audit.question.before, earlier.audit.made))
+        begin, end = period_of(since, until, now)
         question = Question(
             since=begin,
             before=end,
@@ -117,8 +127,13 @@ def audit(
             names=names,
         )
         _require_known(question)
-        writer, verdict = _write(out, given, question, asked, with_bundles=not no_bundles, as_json=at.as_json)
-        warn(_unknown_names(question, given.past, given.store), strict=False)
+        with work("asking the witnesses", as_json=at.as_json):
+            asked = sources.cosigned_until(hand, end)
+        with sources.sources(hand, names=names) as given:
+            writer, verdict = _write(
+                out, given, question, asked, earlier, with_bundles=not no_bundles, as_json=at.as_json
+            )
+            warn(_unknown_names(question, given.past, given.store), strict=False)
     _say_written(out, writer, verdict, as_json=at.as_json)
     if verdict.coverage.missing_count:
         raise typer.Exit(NEGATIVE)
@@ -129,6 +144,7 @@ def _write(
     given: Sources,
     question: Question,
     asked: Checkpointed,
+    earlier: EarlierReport | None,
     *,
     with_bundles: bool,
     as_json: bool,
@@ -136,14 +152,14 @@ def _write(
     from comity.node.audit.coverage import Coverage
     from comity.node.audit.folder import new_folder
     from comity.node.audit.log_writing import LogWriter
-    from comity.node.audit.page import Audit
     from comity.node.audit.report import Writer
+    from comity.node.audit.statement import FORM, Audit
 
     with new_folder(out) as folder, work("reading the store", as_json=as_json) as shown:
-        report = Audit(v=4, claim="audit", **given.heading(), question=question, coverage=Coverage())
-        log = LogWriter(given, question, report.coverage, shown.told)
+        report = Audit(v=FORM, claim="audit", **given.heading(), question=question, coverage=Coverage())
+        log = LogWriter(given, report, earlier, shown.told)
         given.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
-        report.log = log.write(folder, asked, with_headers=with_bundles)
+        log.write(folder, asked, with_headers=with_bundles)
         writer = Writer(folder, report, given.store, given.past, given.bundler)
         writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
         verdict = writer.conclude(shown.told)
@@ -152,14 +168,16 @@ def _write(
 
 
 def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) -> None:
-    from comity.node.audit.report import PAGE
+    from comity.node.audit.headline import headline_of
+    from comity.node.audit.statement import PAGE
 
     report, unproved = writer.audit, writer.tally.unproved
+    headline = headline_of(report, verdict, unproved)
 
     def say(console: Console) -> None:
-        say_verdict(console, verdict)
+        say_verdict(console, report, verdict, headline)
         console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.")
-        say_coverage(console, verdict.coverage, verdict)
+        say_coverage(console, report, verdict)
         if unproved:
             console.print(
                 f"No bundle proves {counted(unproved, 'row')}. docs/reference/report.md names the reasons."
@@ -172,7 +190,13 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
     show(
-        {**value, "totals": report.totals, **coverage_value(verdict.coverage), **verdict.value()},
+        {
+            **value,
+            "totals": report.totals,
+            **coverage_value(verdict.coverage),
+            **verdict.value(),
+            "headline": headline.value(),
+        },
         as_json,
         say,
     )
@@ -224,39 +248,3 @@ def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
         for each in given
         if each not in there
     ]
-
-
-def rows_in_words(totals: dict[str, int]) -> str:
-    each = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
-    return counted(sum(totals.values()), "row") + (f" ({each})" if each else "")
-
-
-def coverage_value(coverage: Coverage) -> dict[str, Any]:
-
-    return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
-
-
-def say_verdict(out: Console, verdict: Verdict) -> None:
-    """Print the headline with its reasons, the timeline, and how far the log is witnessed."""
-    events = [f"{when(each.at)}  {each.text}" for each in verdict.timeline]
-    for heading, lists in (
-        (verdict.headline(), (verdict.coverage.missing, verdict.reasons())),
-        ("Changes of control:", (events or [verdict.no_events()],)),
-        ("Log and witnesses:", (list(verdict.sentences()) or ["The store has no log."],)),
-    ):
-        out.print(heading)
-        for lines in filter(None, lists):
-            more = (
-                [f"--json and the page have {len(lines) - SAID_MAX} more."] if len(lines) > SAID_MAX else []
-            )
-            out.print(*(f"  {each}" for each in (*lines[:SAID_MAX], *more)))
-
-
-def say_coverage(out: Console, coverage: Coverage, verdict: Verdict | None) -> None:
-    """Print the node's word, except for the part that a verdict has stated or corrected."""
-    if verdict is None or not (coverage.missing_count or verdict.has_losses):
-        out.print(coverage.in_words())
-    for each in () if verdict else (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
-        out.print(f"  {each}")
-    for member, why in coverage.unasked.items():
-        out.print(f"  {member}: {why}.")

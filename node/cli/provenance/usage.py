@@ -8,7 +8,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from comity.node.cli.provenance.audit import SAID_MAX, Names, Since, Until, period_of
+from comity.node.cli.provenance.audit import Names, Since, Until, period_of
+from comity.node.cli.provenance.report_words import SAID_MAX
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import Here, option

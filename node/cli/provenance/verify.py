@@ -5,23 +5,16 @@ from __future__ import annotations
 import re
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.provenance.audit import (
-    SAID_MAX,
-    coverage_value,
-    rows_in_words,
-    say_coverage,
-    say_verdict,
-)
+from comity.node.cli.provenance.report_words import say_members_changed
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, short, when
+from comity.node.cli.terminal.words import counted, short
 from comity.node.client.problems import Refused
 from comity.node.messages.vouchers import vouched_rows, vouched_sentence
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -30,8 +23,6 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import Report
     from comity.attestation.bundles.roots import Roots
-    from comity.attestation.logs.notes import Verifier
-    from comity.node.audit.report import Checked
 
 app = new_app()
 
@@ -42,10 +33,12 @@ app = new_app()
     "comity verify survival.bundle --roots roots.toml",
     "comity verify survival.bundle --roots roots.toml --fingerprint FINGERPRINT --json",
     "comity verify november --fingerprint FINGERPRINT",
-    "comity verify december --after november",
+    "comity verify december.zip --after november.zip --require enforced,whole,witnessed",
 )
 def verify(
-    bundle: Annotated[Path, argument("BUNDLE", "The bundle file, or a folder of `comity audit` or `usage`.")],
+    bundle: Annotated[
+        Path, argument("BUNDLE", "The bundle file, or the folder or zip file of `comity audit` or `usage`.")
+    ],
     roots: Annotated[
         Path | None,
         option("FILE", "The roots file of the coalition. Get it through another channel than the bundle."),
@@ -59,11 +52,20 @@ def verify(
         ),
     ] = None,
     after: Annotated[
-        Path | None, option("FOLDER", "An earlier report of the same node. The history has to continue it.")
+        Path | None, option("REPORT", "An earlier report of the same node. The history has to continue it.")
     ] = None,
     witness: Annotated[
         list[str] | None,
-        option("KEY", "The verifier key of a witness that has to have cosigned the report's log."),
+        option(
+            "KEY", "The verifier key of a witness that you trust. It has to have cosigned the report's log."
+        ),
+    ] = None,
+    require: Annotated[
+        list[str] | None,
+        option(
+            "PARTS",
+            "Parts of a report's headline that have to say yes: enforced,whole,witnessed. Else status 1.",
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -71,40 +73,48 @@ def verify(
 
     [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
     addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
-    error names the record and the reason.
+    error names the record and the reason. A report's page and tables are derived again from its records.
 
     The bundle may end before the configuration version (epoch) that the roots pin. Then you need earlier roots, which
     every member has: `comity coalition roots --epoch N`.
     """
+    from comity.node.audit.zipped import unpacked
+
+    with unpacked(bundle) as place:
+        if not place.is_dir() and (after or witness or require):
+            raise ConfigError(
+                f"{bundle} is not the folder of a report, which --after, --witness and --require need"
+            )
+        path = roots or place / "roots.toml"
+        if roots is None and not path.exists():
+            raise typer.BadParameter(
+                f"{bundle} is not the folder of a report: name the roots of a bundle with --roots FILE"
+            )
+        pinned = _read_roots(path, str(roots or bundle / path.name), fingerprint)
+        try:
+            if place.is_dir():
+                from comity.node.cli.provenance.verify_report import Demands, verify_folder
+
+                is_pinned = fingerprint is not None or place.resolve() not in path.resolve().parents
+                demands = Demands.of(after, witness or (), require or ())
+                verify_folder(place, pinned, demands, is_pinned=is_pinned, as_json=as_json)
+            else:
+                _verify_file(bundle, pinned, as_json=as_json)
+        except VerificationError as exc:
+            if exc.reason != "pin_not_reached":
+                raise
+            raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+
+
+def _read_roots(path: Path, name: str, fingerprint: str | None) -> Roots:
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
-    from comity.attestation.logs.notes import parse_verifier
     from comity.node.home.owner_files import read_file
 
-    try:
-        keys = [parse_verifier(each) for each in witness or ()]
-    except DecodeError as exc:
-        raise ConfigError(f"--witness: {exc}") from exc
-    if (after or keys) and not bundle.is_dir():
-        raise ConfigError(f"{bundle} is not the folder of a report, which --after and --witness need")
-    path = roots or bundle / "roots.toml"
-    if roots is None and not path.exists():
-        raise typer.BadParameter(
-            f"{bundle} is not the folder of a report: name the roots of a bundle with --roots FILE"
-        )
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
-    pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
+    roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
     if fingerprint is not None:
-        require_fingerprint(fingerprint, pinned, str(path))
-    try:
-        if bundle.is_dir():
-            is_pinned = fingerprint is not None or bundle.resolve() not in path.resolve().parents
-            _verify_folder(bundle, pinned, after, keys, is_pinned=is_pinned, as_json=as_json)
-        else:
-            _verify_file(bundle, pinned, as_json=as_json)
-    except VerificationError as exc:
-        if exc.reason != "pin_not_reached":
-            raise
-        raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+        require_fingerprint(fingerprint, roots, name)
+    return roots
 
 
 def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
@@ -199,10 +209,7 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number}"
         f", {counted(report.votes_rejudged, 'vote')} judged again"
     )
-    for each in report.members_changed:
-        changes = {"joined": each.joined, "left": each.left, "changed keys": each.new_keys}
-        said = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
-        out.print(f"Since the roots, epoch {each.epoch} ({when(each.drafted)}): {said}")
+    say_members_changed(out, report)
     for kind, count in report.kinds.items():
         out.print(f"  {count} {kind}")
     for target in report.targets:
@@ -234,99 +241,3 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         out.print(
             "  Members may have signed that epoch days after its draft. If they did not, ask whose keys these were."
         )
-
-
-def _verify_folder(
-    folder: Path, roots: Roots, after: Path | None, keys: list[Verifier], *, is_pinned: bool, as_json: bool
-) -> None:
-    """Check a folder of `comity audit` or `comity usage`, and print the result.
-
-    Args:
-        is_pinned: whether the reader knows the roots from elsewhere.
-    """
-    from comity.attestation.bundles.roots import fingerprint
-    from comity.node.audit.continuity import check_after, check_pinned
-    from comity.node.audit.folder import verified_statement, wrong
-    from comity.node.audit.report import check
-    from comity.node.audit.usage import read_lines
-
-    with work("checking the files", as_json=as_json) as shown:
-        statement, unlisted = verified_statement(folder, roots)
-        checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
-        lines = read_lines(folder, statement) if checked is None else []
-        verdict, continues = checked.verdict if checked is not None else None, None
-        if checked is not None and verdict is not None:
-            continues = (
-                check_after(verdict, folder, checked.audit, after, roots, shown.told) if after else None
-            )
-            check_pinned(verdict, keys)
-        elif after or keys:
-            raise wrong(
-                f"{folder} has no log, so it continues nothing and has no witness. Ask for a new report"
-            )
-    value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
-    value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
-    value |= {"coalition": roots.coalition.hex(), "coalition_name": roots.name, "unlisted": unlisted}
-    if checked is not None:
-        rows = sum(checked.audit.totals.values())
-        value |= {"level": checked.level, "rows": rows, "rows_unproved": rows - checked.proved}
-        value |= {"totals": checked.audit.totals, "records": checked.records, "notes": list(checked.notes)}
-        value |= {"votes_rejudged": checked.votes_rejudged, "reworded": sorted(checked.reworded)}
-        value |= {"form": checked.audit.v, "left_out": checked.left_out}
-        value |= coverage_value(verdict.coverage if verdict else checked.audit.coverage) | {
-            "continues": continues
-        }
-        value |= verdict.value() if verdict else {"enforced": None, "timeline": [], "log": None}
-
-    def say(out: Console) -> None:
-        if verdict is not None:
-            say_verdict(out, verdict)
-        out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
-        out.print(f"  fingerprint {value['fingerprint']}")
-        if not is_pinned:
-            out.print(
-                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
-            )
-        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
-        if checked is None:
-            out.print(
-                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
-            )
-        else:
-            _say_checked(out, checked)
-        for name in unlisted[:SAID_MAX]:
-            out.print(f"Note: {name} is no part of what was signed.")
-
-    show(value, as_json, say)
-    if value.get("missing_count"):
-        raise typer.Exit(NEGATIVE)
-
-
-def _say_checked(out: Console, checked: Checked) -> None:
-    out.print(
-        f"Rows that follow from the records: {checked.proved} of {rows_in_words(checked.audit.totals)}."
-    )
-    if checked.proved < sum(checked.audit.totals.values()):
-        out.print("  The other rows have no bundle, and are the node's word.")
-    if checked.bundles:
-        judged = counted(checked.votes_rejudged, "vote")
-        out.print(
-            f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
-        )
-    if checked.verdict is None:
-        out.print(
-            "This report is of an earlier release. It has no log, so nothing proves that it is complete."
-        )
-    if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
-        out.print(f"By the word of {checked.audit.member}:")
-        say_coverage(out, checked.audit.coverage, checked.verdict)
-    for name in sorted(checked.reworded):
-        out.print(
-            f"Note: the sentences in {name} are not those that this version writes. Rely on the fields."
-        )
-    for note in checked.notes:
-        out.print(f"Note: {note}.")
-    for row in checked.left_out[:SAID_MAX]:
-        out.print(f"The report leaves out or misstates this row, which follows from its bundles: {row}")
-    if len(checked.left_out) > SAID_MAX:
-        out.print("--json names more such rows.")

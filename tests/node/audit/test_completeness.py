@@ -3,31 +3,20 @@
 from __future__ import annotations
 
 import shutil
-import sqlite3
 import time
-from collections.abc import Iterator
-from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
-import trio
-from structlog.testing import capture_logs
 
-from api_calls import make
-from audited import month, rows_of, signed_again, until
-from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import COSIGNS, Verifier, checkpoint_of, cosign, parse_note, parse_verifier
+from audited import rows_of, signed_again
+from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.attestation.logs.origins import signed_checkpoint
 from comity.attestation.logs.tree import GrowingTree, consistency_proof
 from comity.attestation.logs.witness import two_histories
 from comity.node.audit import report, sources
-from comity.node.client.audit_forms import AuditClient
 from comity.node.core.cosigning import certificates
 from comity.node.core.own_log import write_control
-from comity.node.home.home import Home
 from comity.node.maintenance.pruning import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.protocol.control import control_subject
@@ -35,104 +24,9 @@ from comity.protocol.limits import LATE_S
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
 from command_line import comity
-from houses import short_folder, street
 from older_stores import make_older, sql
+from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, found
 from world import SOUTH
-
-REFUSAL = "kind = 'refusal'"
-RENUMBER = """
-CREATE TABLE copy AS SELECT row_number() OVER (ORDER BY position) - 1, id FROM leaves;
-DELETE FROM leaves; INSERT INTO leaves SELECT * FROM copy; DELETE FROM subtrees;
-CREATE TABLE numbers AS SELECT row, row_number() OVER (PARTITION BY log ORDER BY own_index) - 1 AS n FROM records
-WHERE own_index IS NOT NULL;
-UPDATE records SET own_index = NULL; UPDATE records SET own_index = (SELECT n FROM numbers WHERE row = records.row);
-"""
-REMOVE = f"""
-DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL}); DELETE FROM records WHERE {REFUSAL}; {RENUMBER}
-"""
-CUT = f"""
-DELETE FROM leaves WHERE position >= (SELECT position FROM leaves JOIN records USING (id) WHERE {REFUSAL});
-DELETE FROM records WHERE row >= (SELECT row FROM records WHERE {REFUSAL}); DELETE FROM subtrees;
-"""
-UNSIGN = "DELETE FROM checkpoints; DELETE FROM witnessed;"
-OUTSIDER = SigningKey.from_seed(bytes(32))
-OUTSIDE = Verifier("witness.example", COSIGNS, OUTSIDER.public)
-
-
-@dataclass
-class Clinic:
-    """A stopped node with a refusal between two versions, and the report that it made while it ran."""
-
-    home: Home
-    first: Path
-    said: Any
-    refusal: str
-
-    def copy(self, place: Path, script: str = "") -> Clinic:
-        home = Home(Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}")))
-        with closing(sqlite3.connect(home.store)) as store:
-            store.executescript(script)
-        return Clinic(home, self.first, self.said, self.refusal)
-
-    def audit(self, *words: object, status: int = 0) -> tuple[Path, Any]:
-        """A new report. `verify` has to say the same of it."""
-        out = self.home.path.with_name(f"report{time.monotonic_ns()}")
-        said = comity("audit", "--home", self.home.path, "--out", out, "--json", *words, status=status).json
-        checked = comity("verify", out, "--json", status=status).json
-        assert [key for key in ("missing", "enforced", "timeline", "log") if checked[key] != said[key]] == []
-        assert checked["reworded"] == []
-        return out, said
-
-    def run(self, **options: Any) -> None:
-        """Start the node without its partner, have it sign a checkpoint, and stop it."""
-
-        async def briefly() -> None:
-            async with street() as here:
-                house = await here.start(self.home, **options)
-                await house.ask(lambda client: AuditClient(client).checkpoint(), "reader")
-                await house.end()
-
-        trio.run(briefly)
-
-    def cosigned(self, at: int, note: bytes | None = None) -> None:
-        """Add the cosignature of an outside witness, by default on the newest checkpoint."""
-        signed = parse_note(note or sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0])
-        checkpoint, data = (
-            checkpoint_of(signed),
-            signed.with_lines(cosign(signed, OUTSIDE.name, OUTSIDER, at)),
-        )
-        row = (checkpoint.origin, OUTSIDE.name, str(OUTSIDE), checkpoint.size, at, data.encoded())
-        sql(self.home.store, "INSERT OR REPLACE INTO witnessed VALUES (?, ?, ?, ?, ?, ?)", *row)
-
-
-@pytest.fixture(scope="module")
-def clinic() -> Iterator[Clinic]:
-    async def work(place: Path) -> Clinic:
-        async with month(place, busy=False) as m:
-            await make(m.north, await m.ask("a", "plain/a"), b"a")
-            await m.audit()
-            await m.ask("refused", "forbidden/x")
-            await make(m.north, await m.ask("b", "plain/b"), b"b")
-            begun = int(time.time())
-
-            async def is_later() -> bool:
-                return int(time.time()) > begun
-
-            # So that a period can end between the log's beginning and its last cosignature.
-            await until(is_later)
-            folder, said = await m.audit()
-            await m.north.end()
-        ((refusal,),) = sql(m.north.home.store, f"SELECT id FROM records WHERE {REFUSAL}")
-        return Clinic(m.north.home, folder, said, refusal.hex())
-
-    with short_folder() as place:
-        with capture_logs():
-            made = trio.run(work, place)
-        yield made
-
-
-def found(said: Any, *words: str) -> bool:
-    return any(all(word in each for word in words) for each in said["missing"])
 
 
 def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
@@ -267,7 +161,7 @@ def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path,
     folder, said = copy.audit()
     assert clinic.refusal in [each["record"] for each in said["log"]["late"] if each["own"]]
     assert any("Late records" in each for each in said["log"]["exceptions"])
-    assert "which the report states" in comity("verify", folder, "--witness", OUTSIDE).output
+    assert "whose key you have named" in comity("verify", folder, "--witness", OUTSIDE).output
     # A second leaf of a record counts at its first place. The epoch states a time two minutes back.
     again = "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
     copy = clinic.copy(place, again)

@@ -11,7 +11,7 @@ import pytest
 
 from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
-from comity.node.audit import first_form, page, report, sources
+from comity.node.audit import first_form, report, sources, statement
 from comity.node.audit.log_writing import LogWriter
 from comity.node.audit.requests import Matter
 from comity.node.audit.rows import Row, in_words
@@ -90,13 +90,12 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
     hidden = signed_again(place / "all", house, "decisions.jsonl", line, "")
     assert "leaves out a row" in comity("verify", hidden, status=1).errors
-    relabelled = signed_again(place / "all", house, "statement.json", '"v": 4', '"v": 1')
+    relabelled = signed_again(place / "all", house, "statement.json", '"v": 5', '"v": 1')
     assert "has not the fields of its form" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
-    audit_form = page.Audit
     with monkeypatch.context() as patched:
         patched.setattr(Matter, "rows", first_form.rows_of)
-        patched.setattr(page, "Audit", lambda **fields: audit_form(**fields | {"v": 1}))
+        patched.setattr(statement, "FORM", 1)
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run(house, "audit", "--out", place / "first")
     checked = comity("verify", place / "first", "--json").json

@@ -194,12 +194,19 @@ async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: P
         ("statement.json", '"refuse": 1', '"refuse": 0', "the totals"),
         ("statement.json", f'"member": "{NORTH}"', f'"member": "{SOUTH}"', f"no node of {SOUTH}"),
         (f"policies/{rules.name}", "forbid", "permit", "is not the text"),
+        ("report.html", "was refused", "was welcome", 'under "Decisions": it has'),
+        ("decisions.jsonl", "was refused", "was welcome", "differs from its records in: text"),
+        ("decisions.jsonl", '{"at"', '{"outcome":"execute","at"', "is misspelled in line 1"),
+        ("statement.json", '"coalition": "', '"coalition": "other ', "`coalition` in"),
+        ("statement.json", '   "policies/policy-', '   "policies/policy-0', "`epochs` in"),
     ):
         assert found in comity("verify", signed_again(folder, m.north, name, old, new), status=1).errors
-    reworded = signed_again(folder, m.north, "report.html", "was refused", "was welcome")
-    (reworded / "added.html").write_text("All is well.")
-    said = comity("verify", reworded, "--json").json
-    assert (said["reworded"], said["unlisted"]) == (["report.html"], ["added.html"])
+    (folder / "added.html").write_text("All is well.")
+    assert comity("verify", folder, "--json").json["unlisted"] == ["added.html"]
+    assert (
+        "lists added.html"
+        in comity("verify", signed_again(folder, m.north, "added.html", "", ""), status=1).errors
+    )
 
 
 async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:

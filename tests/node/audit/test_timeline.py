@@ -74,7 +74,7 @@ def timeline(
 )
 def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, not_green: tuple) -> None:
     records = [control(world, *each) for each in said]
-    found = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).exceptions)
+    found = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).doubts)
     assert found == not_green
 
 
@@ -86,7 +86,7 @@ def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> Non
     assert (begins.what, begins.text) == ("audit_mode_begins", f"Audit mode began for {NORTH}/export.")
     assert (changes.what, ends.what) == ("audit_mode_changes", "audit_mode_ends")
     assert changes.text.endswith("table_19 (and 480 more patterns).")
-    assert found.exceptions[-1] == "This list leaves out 2 more of the times in audit mode."
+    assert found.doubts[-1].text == "This list leaves out 2 more of the times in audit mode."
 
 
 def test_only_records_that_count_are_events(world: World) -> None:
@@ -117,7 +117,7 @@ def test_only_records_that_count_are_events(world: World) -> None:
     assert found.events[-1].text.startswith(
         f"The credential of person {person.authority.hex()[:8]} of {NORTH}"
     )
-    assert "has not ended" in found.exceptions[0]
+    assert "has not ended" in found.doubts[0].text
 
 
 def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> None:

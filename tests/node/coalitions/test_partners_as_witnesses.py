@@ -99,7 +99,9 @@ def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, h
 
     north.says("audit", "--coalition", "home", "--out", here.place / "report")
     said = comity("verify", here.place / "report", "--roots", Home(north.home).roots).output
-    assert all(f"Witnessed by the key {each}/node/n1+" in said for each in (INSTITUTE, SOUTH))
+    assert all(
+        f"Unconfirmed, and not counted: the key {each}/node/n1+" in said for each in (INSTITUTE, SOUTH)
+    )
 
 
 def test_a_partner_shows_that_the_store_of_the_coalition_of_one_was_set_back():

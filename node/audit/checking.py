@@ -1,0 +1,294 @@
+"""Checks the folder of a report without a node: it derives each file again from the verified records.
+
+Spec: docs/spec/report.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import chain, groupby, zip_longest
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.roots import Roots
+from comity.node.audit import first_form
+from comity.node.audit import matters as found
+from comity.node.audit.bundling import Held
+from comity.node.audit.completeness import derive
+from comity.node.audit.coverage import NAMED_MAX
+from comity.node.audit.findings import Findings
+from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, Verified, verified_bundle, wrong
+from comity.node.audit.log_files import Stated
+from comity.node.audit.page import page_of
+from comity.node.audit.past import Past
+from comity.node.audit.requests import Matter
+from comity.node.audit.rows import Row, in_words
+from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
+from comity.node.audit.tables import (
+    UNPROVED,
+    finished,
+    json_line,
+    row_key,
+    rows_in,
+    rule_files,
+    rules_by_epoch,
+    sheet_head,
+    sheet_line,
+)
+from comity.node.audit.tally import Tally
+from comity.node.audit.verdict import Verdict
+from comity.node.store.history import Stored
+from comity.protocol.errors import VerificationError
+from comity.protocol.identifiers import sha256
+
+_QUOTED_MAX: Final = 80
+"""Characters of a differing line that an error quotes."""
+
+
+@dataclass(slots=True)
+class Checked:
+    """The result of the check of a folder.
+
+    Attributes:
+        verdict: None for a report without a log.
+        proof: the bundle that proves the statement.
+        totals: the proved rows, by outcome.
+        difference: where the page or a file is wrong, if the log has findings too.
+        reworded: the files of an earlier form whose sentences are not those that this version writes.
+        left_out: in words, the first rows that follow from the bundles, and that a report of the first form hides.
+    """
+
+    audit: Audit
+    proof: Verified
+    verdict: Verdict | None = None
+    totals: Counter[str] = field(default_factory=Counter[str])
+    difference: str = ""
+    bundles: int = 0
+    records: int = 0
+    votes_rejudged: int = 0
+    level: str = "re-judged"
+    reworded: set[str] = field(default_factory=set[str])
+    left_out: list[str] = field(default_factory=list[str])
+    notes: dict[str, None] = field(default_factory=dict[str, None])
+
+    @property
+    def is_page_right(self) -> bool:
+        return self.audit.is_derived and not self.difference
+
+    @property
+    def unproved(self) -> int:
+        return sum(self.audit.totals.values()) - self.totals.total()
+
+
+def check(folder: Path, roots: Roots, told: Told) -> Checked:
+    """Check the rows of a folder against its bundles, and its other files against the rows.
+
+    The caller has verified the statement, and so the digests of the files.
+
+    Raises:
+        DecodeError, VerificationError: a file says something else than the records.
+    """
+    audit = audit_in(folder)
+    checking, tally = _Checking(folder, roots, audit), Tally(audit.question)
+    sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
+    total, seen = sum(audit.totals.values()), set[int]()
+    for _, same in groupby(rows_in(folder), key=lambda row: row.record):
+        rows = list(same)
+        if (key := hash(rows[0].record)) in seen:
+            raise wrong(f"{LINES} has the rows of {rows[0].record[:16]} twice")
+        seen.add(key)
+        checking.compare(rows)
+        for row in rows:
+            tally.add(row)
+            sheet.update(sheet_line(audit, row))
+            lines.update(json_line(row))
+        told("checking decisions", tally.rows, total)
+    if sheet.hexdigest() != audit.files[CSV]:
+        derived = chain([sheet_head(audit)], (sheet_line(audit, row) for row in rows_in(folder)))
+        raise wrong(f"{CSV} has other rows than {LINES}, {_difference(folder / CSV, derived)}")
+    if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
+        # Another program might read a repeated key in another way.
+        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, map(json_line, rows_in(folder)))}")
+    if tally.totals() != audit.totals:
+        raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
+    verdict = checking.result.verdict = (
+        derive(folder, audit, roots, rows_in(folder), told) if audit.log else None
+    )
+    if verdict is None or not audit.is_derived:
+        checking.result.reworded.add(PAGE)
+        return checking.result
+    try:
+        _check_page(folder, checking.result, tally, verdict)
+        checking.require_no_other_files()
+    except VerificationError as exc:
+        if not verdict.coverage.missing_count:
+            raise
+        # The reader needs the findings that the page leaves out.
+        checking.result.difference = exc.detail
+    return checking.result
+
+
+def _check_page(folder: Path, checked: Checked, tally: Tally, verdict: Verdict) -> None:
+    audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
+    derived = {
+        "coalition": epochs[-1].coalition_name,
+        "epochs": rules_by_epoch(epochs, tally.epochs),
+        "totals": tally.totals(),
+    }
+    for key, value in derived.items():
+        if msgspec.json.encode(getattr(audit, key)) != msgspec.json.encode(value):
+            raise wrong(f"`{key}` in {STATEMENT} does not follow from the records")
+    page = page_of(audit, tally, verdict)
+    if sha256(page).hex() != audit.files[PAGE]:
+        raise wrong(f"{PAGE} does not follow from the records, {_difference(folder / PAGE, [page])}")
+
+
+def _difference(path: Path, derived: Iterable[bytes]) -> str:
+    """Name the first line of a file that differs from the derived bytes, and quote both from there."""
+    lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
+    with path.open("rb") as file:
+        for number, expected in enumerate(chain(lines, [b""]), 1):
+            if path.name == PAGE and (heading := re.search(b"<h2>(.*?)</h2>", expected)):
+                section = f', under "{heading[1].decode()}"'
+            if (actual := file.read(len(expected) or _QUOTED_MAX)) != expected:
+                same = next(
+                    place for place, (one, other) in enumerate(zip_longest(actual, expected)) if one != other
+                )
+                begin = max(0, same - _QUOTED_MAX // 2)
+                has, gives = (
+                    line[begin:][:_QUOTED_MAX].decode(errors="replace").strip() for line in (actual, expected)
+                )
+                return f"in line {number}{section}: it has `{has}`, and should have `{gives}`"
+    return "and it was changed during the check"
+
+
+class _Checking:
+    """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
+
+    def __init__(self, folder: Path, roots: Roots, audit: Audit) -> None:
+        self._folder, self._roots, self.result = (
+            folder,
+            roots,
+            Checked(audit, verified_bundle(folder, PROOF, roots)),
+        )
+        self.derived_files: set[str] = set()
+        self._files: Mapping[str, str] = audit.files
+        self._name, self._held, self._targets = "", Held(), list[Stored]()
+        self._about = self._against = found.by_subject(())
+        self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
+        self._findings = Findings(self._past, self._against)
+        self.result.notes |= dict.fromkeys([first_form.NOTE] if audit.v == 1 else [])
+
+    def compare(self, rows: list[Row]) -> None:
+        """Compare the rows of one matter."""
+        bundle, record = rows[0].bundle, rows[0].record
+        if not bundle:
+            if any(row.bundle or UNPROVED not in row.own_word for row in rows):
+                raise wrong(f"a row of {record[:16]} has no bundle, and does not say so")
+            return
+        if bundle != self._name:
+            self._open(bundle)
+        audit, matter = self.result.audit, self._matter(rows[0])
+        today = matter.rows(self._past, self._findings)
+        if audit.v == 1:
+            self._take(rows, first_form.rows_of(matter, self._past, self._findings))
+        left = today if audit.v == 1 else self._take(rows, today)
+        of_asset: dict[str, list[Row]] = {}
+        for row in rows:
+            of_asset.setdefault(row.asset, []).append(row)
+        is_whole = audit.log is not None and not audit.question.conditions()
+        for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.has(e)):
+            if audit.v != 1:
+                raise wrong(
+                    f"{LINES} leaves out a row of {row.asset} under {record[:16]}: {row.outcome} at {row.at}"
+                )
+            if first_form.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
+                self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row)}")
+
+    def require_no_other_files(self) -> None:
+        """Refuse a signed file that nothing has checked, such as a second page."""
+        audit, stated = self.result.audit, self.result.audit.log or Stated()
+        for path in sorted(self._files):
+            is_unread = path not in self.derived_files
+            if is_unread and (number := re.match(r"bundles/(\d+)", path)):
+                self._open(number[1])
+        keys = (stated.file(origin, "vkey") for origin in stated.logs)
+        for path in sorted(self._files.keys() - {ROOTS, *keys, *audit.required_files(), *self.derived_files}):
+            is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
+            # The page then marks the policies as the operator's word.
+            if not (is_policy and self.result.unproved):
+                raise wrong(f"the statement lists {path}, which does not follow from the records")
+
+    def _take(self, rows: list[Row], derived: list[Row]) -> list[Row]:
+        """Find each row among those that follow from the records. Returns the others."""
+        expected: dict[tuple[str, str, str], list[Row]] = {}
+        for each in derived:
+            expected.setdefault(row_key(each), []).append(each)
+        for row in rows:
+            same = [
+                finished(msgspec.structs.replace(each), rows[0].bundle, row.rows_withheld)
+                for each in expected.get(row_key(row), ())
+            ]
+            differences = [_differences(row, each) for each in same] or [["asset, decision or answer"]]
+            fields = min(differences, key=len)
+            if facts := [name for name in fields if name != "text" or self.result.audit.is_derived]:
+                raise wrong(
+                    f"{LINES}: the row of {row.asset} under {row.record[:16]} differs from its records in:"
+                    f" {', '.join(facts)}"
+                )
+            del expected[row_key(row)][differences.index(fields)]
+            self.result.reworded.update((CSV, LINES) if fields else ())
+            self.result.totals[row.outcome] += 1
+        return [each for left in expected.values() for each in left]
+
+    def _matter(self, row: Row) -> Matter:
+        root = self._held.get(found.id_of(row.record))
+        if root is not None and root.header.kind == "intent":
+            return found.request(root, self._about, self._against, self._held.get)
+        if root is None or not found.is_about_copies(root):
+            raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
+        wanted = found.id_of(row.versions[0]) if row.versions else b""
+        version = next((each for each in self._targets if each.id == wanted), None)
+        if not found.can_know(root, version, self._held.get):
+            raise wrong(f"the record {row.record[:16]} is not by the writer of the version that it names")
+        return found.copy(root, version, self._against, self._held.get)
+
+    def _open(self, name: str) -> None:
+        self._name, self._targets, result = name, list[Stored](), self.result
+        self._held.clear()
+        for path in (
+            each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))
+        ):
+            bundle = verified_bundle(self._folder, path, self._roots)
+            self.derived_files.add(path)
+            self._held.update(bundle.held)
+            self._targets += bundle.targets
+            self._past.learn(bundle.epochs, bundle.held.values())
+            result.bundles += 1
+            result.records += bundle.report.records
+            result.votes_rejudged += bundle.report.votes_rejudged
+            result.level = "signed" if bundle.report.why_not_rejudged else result.level
+            result.notes |= dict.fromkeys(
+                filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes))
+            )
+        for path, data in rule_files(self._held.values()):
+            if self._files.get(path) != sha256(data).hex():
+                raise wrong(f"{path} is not the text that the bundles hold")
+            self.derived_files.add(path)
+        self._about = found.by_subject(self._targets)
+        self._against = found.by_subject(
+            each for each in self._targets if each.kind.is_adverse(each.header.outcome)
+        )
+        self._findings = Findings(self._past, self._against)
+
+
+def _differences(row: Row, expected: Row) -> list[str]:
+    pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
+    return [name for name, (one, other) in zip(Row.__struct_fields__, pairs, strict=True) if one != other]

@@ -1,0 +1,30 @@
+"""Escapes for a report that are the same under every Python, whichever version of Unicode that knows."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from unicodedata import ucd_3_2_0
+
+from comity.protocol.spelling import assets_as_written
+
+_UNSEEN: Final = re.compile(
+    r"[\x00-\x1f\x7f-\xa0\xad\u034f\u0600-\u0605\u061c\u06dd\u070f\u0890\u0891\u08e2\u115f\u1160\u1680\u17b4\u17b5"
+    r"\u180b-\u180f\u2000-\u200f\u2028-\u202f\u205f-\u206f\u2800\u3000\u3164\ud800-\uf8ff\ufe00-\ufe0f\ufeff\uffa0"
+    r"\ufff0-\ufffb\U000110bd\U000110cd\U00013430-\U00013442\U00016fe4\U0001bca0-\U0001bca3\U0001d159"
+    r"\U0001d173-\U0001d17a\U000e0000-\U0010ffff]"
+)
+
+
+def _escape(character: str) -> str:
+    return character.encode("unicode_escape").decode("ascii")
+
+
+def visible_on_page(text: str) -> str:
+    """As `visible`, but unassigned characters stay. A browser draws a box for them."""
+    return _UNSEEN.sub(lambda match: _escape(match[0]), assets_as_written(text))
+
+
+def without_new_characters(text: str) -> str:
+    """A result of `visible`, with an escape for each character that another Python may not know."""
+    return "".join(_escape(sign) if ucd_3_2_0.category(sign) == "Cn" else sign for sign in text)

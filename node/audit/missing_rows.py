@@ -1,0 +1,100 @@
+"""Finds the node's own records of a period that need a row, and have none.
+
+Spec: docs/spec/report.md section 5.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from comity.node.audit.log_files import OBSERVATIONS, Stated, headers_of, lines_of, scratch
+from comity.node.audit.matters import NEED_VERSION, is_about_copies, is_answer
+from comity.node.audit.rows import Row
+from comity.node.audit.statement import Audit
+from comity.node.audit.verdict import Verdict
+from comity.node.store.history import Heading, with_body
+
+_TABLES: Final = """
+CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE absent (id PRIMARY KEY, intent, at, what);
+CREATE INDEX absent_permits ON absent (intent);
+"""
+
+
+def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterable[Row], pruned: int) -> None:
+    """Compare the rows of a report without a filter with its headers, from the time `pruned` on."""
+    bodies = lines_of(folder / OBSERVATIONS)
+    with scratch(_TABLES) as sets:
+        search = _Search(sets, audit, rows)
+        for _, record, header in headers_of(folder, audit.log or Stated()):
+            if header is None or header.member != audit.member:
+                continue
+            body = next(bodies, b"") if audit.shows_body_of(header) else None
+            if header.at < max(audit.question.since, pruned):
+                continue
+            if body is None:
+                search.look_up(record, header)
+            else:
+                search.look_up_observation(record, header, body)
+        for (what,) in sets.execute("SELECT what FROM absent"):
+            verdict.coverage.add(f"No row shows {what}.")
+    if search.without_version:
+        verdict.gaps.append(
+            f"Looks, waiting results and deletions that no row shows: {search.without_version}."
+        )
+
+
+def _shown_by(row: Row) -> Iterator[str]:
+    """The ids in a row. Only the row of a request answers for the decision, answers and versions of that request."""
+    yield row.record
+    if row.asked_at:
+        yield from (f"request {row.record}", row.decision, row.answer, *row.versions, *row.taken_back)
+
+
+class _Search:
+    def __init__(self, sets: sqlite3.Connection, audit: Audit, rows: Iterable[Row]) -> None:
+        self._run, self._audit, self.without_version = sets.execute, audit, 0
+        sets.executemany(
+            "INSERT OR IGNORE INTO shown VALUES (?)", ((i,) for row in rows for i in _shown_by(row))
+        )
+
+    def _is_shown(self, name: str) -> bool:
+        return bool(self._run("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())
+
+    def _require(self, name: str, what: str, intent: str = "", at: int = 0) -> None:
+        if not self._is_shown(name):
+            self._run("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, what))
+
+    def look_up(self, record: bytes, header: Heading) -> None:
+        kind, subject = header.kind, b"".join(header.subject[:1]).hex()
+        if kind == "permit":
+            # A permit that the node has narrowed has no row. The narrower permit states the next second.
+            self._run("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
+        if header.at >= self._audit.question.before:
+            return
+        if kind == "vote":
+            self._require(subject, f"intent {subject}, on which the node voted")
+        elif kind == "permit":
+            self._require(record.hex(), header.named(record), subject, header.at)
+        elif kind in ("intent", "refusal") or header.outcome == "promoted":
+            self._require(record.hex(), header.named(record))
+        elif header.outcome in ("rolled_back", "quarantined") and self._is_shown(subject):
+            self._require(f"{header.outcome} {subject}", header.named(record))
+
+    def look_up_observation(self, record: bytes, header: Heading, body: bytes) -> None:
+        observation = with_body(record, header, (b"", b"", body))
+        if observation is None:
+            self._require(f"body {record.hex()}", f"{header.named(record)}, as {OBSERVATIONS} lacks its body")
+        elif is_answer(observation):
+            if any(self._is_shown(f"request {subject.hex()}") for subject in header.subject):
+                self._require(record.hex(), header.named(record))
+        elif not is_about_copies(observation):
+            return
+        elif observation.body.claim in NEED_VERSION:
+            # An honest node has no row for these if it has pruned their version.
+            self.without_version += not self._is_shown(record.hex())
+        else:
+            self._require(record.hex(), header.named(record))

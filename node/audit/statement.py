@@ -1,0 +1,69 @@
+"""The statement of a report, and the files that it has to list.
+
+Spec: docs/spec/report.md section 2.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from comity.node.audit.coverage import Coverage
+from comity.node.audit.folder import STATEMENT, Statement, decoded, wrong
+from comity.node.audit.log_files import OBSERVATIONS, Stated
+from comity.node.audit.question import Question
+from comity.node.store.history import Heading
+
+FORM: Final = 5
+"""The form that this release writes. Its wording is frozen: another sentence needs another form."""
+PAGE: Final = "report.html"
+CSV: Final = "decisions.csv"
+LINES: Final = "decisions.jsonl"
+
+
+class Audit(Statement, kw_only=True):
+    """The statement of a report.
+
+    Attributes:
+        totals: the number of rows, by outcome.
+        epochs: by number, the files of each epoch under which something was decided, without their endings.
+    """
+
+    question: Question
+    coverage: Coverage
+    log: Stated | None = None
+    totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies it
+    epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether a verifier can derive all sentences. Earlier releases changed theirs within one form."""
+        return self.v >= FORM
+
+    @property
+    def has_all_rows(self) -> bool:
+        """Whether the report has to prove that it leaves out no row."""
+        has_headers = self.log is not None and self.log.headers is not None
+        return has_headers and not self.question.conditions()
+
+    def shows_body_of(self, header: Heading) -> bool:
+        """Whether a leaf has a line in `OBSERVATIONS`. A header does not say whether an observation needs a row."""
+        if (header.kind, header.member) != ("observation", self.member):
+            return False
+        if not self.question.since <= header.at < self.question.before:
+            return False
+        return self.is_derived and self.has_all_rows
+
+    def required_files(self) -> set[str]:
+        observations = [OBSERVATIONS] if self.is_derived and self.has_all_rows else []
+        return {PAGE, CSV, LINES, *observations, *(self.log.files() if self.log else ())}
+
+
+def audit_in(folder: Path) -> Audit:
+    """The statement of a report, after `verified_statement`."""
+    audit = decoded((folder / STATEMENT).read_bytes(), Audit, STATEMENT)
+    if (audit.log is None) != (audit.v in (1, 2)):
+        raise wrong(f"{STATEMENT} has not the fields of its form {audit.v}")
+    if unlisted := audit.required_files() - audit.files.keys():
+        raise wrong(f"the statement lists no {min(unlisted)}")
+    return audit

@@ -1,0 +1,94 @@
+"""The bytes of a report's tables and policies. The writer and the verifier both make them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.audit.folder import decoded, wrong
+from comity.node.audit.rows import OUTCOMES, Row, in_words
+from comity.node.audit.sheets import MARK, line_of
+from comity.node.audit.statement import LINES, Audit
+from comity.node.client.plain_values import plain
+from comity.node.store.history import Stored
+from comity.protocol.governance import Epoch
+from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+UNPROVED: Final = "No bundle proves this row."
+COUNTED: Final = "Only this node counted the rows that were withheld."
+RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
+
+
+def finished(row: Row, bundle: str, rows_withheld: int) -> Row:
+    """Add to a row what does not follow from records."""
+    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row)
+    if rows_withheld or not bundle:
+        words = (row.own_word, COUNTED if rows_withheld else "", "" if bundle else UNPROVED)
+        row.own_word = " ".join(filter(None, words))
+    return row
+
+
+def _fields(audit: Audit) -> tuple[str, ...]:
+    last = {1: "text", 2: "orchestrator", 3: "orchestrator"}.get(audit.v)
+    return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
+
+
+def sheet_head(audit: Audit) -> bytes:
+    return (MARK + line_of(_fields(audit))).encode()
+
+
+def sheet_line(audit: Audit, row: Row) -> bytes:
+    return line_of(msgspec.structs.astuple(row)[: len(_fields(audit))]).encode()
+
+
+def json_line(row: Row) -> bytes:
+    return msgspec.json.encode(row) + b"\n"
+
+
+def row_key(row: Row) -> tuple[str, str, str]:
+    """Tells the rows of a matter apart, except for partitions of an asset that declare other columns."""
+    return row.asset, row.decision, row.answer
+
+
+def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
+    """The texts of the taxonomies and policies among some records, each with its path."""
+    for each in records:
+        if each.header.kind in RULE_KINDS:
+            name, value = _rule_name(each.header.kind, each.header.body.digest), plain(each.body)
+            if rules := value.pop("rules", ""):
+                yield f"{name}.cedar", rules.encode()
+            for entry in value["assets"] if each.header.kind == "policy" else ():
+                # Reports of earlier releases are compared with this text, and their entries lack this key.
+                if not entry["column_classes"]:
+                    del entry["column_classes"]
+            for entry in value["releases"] if each.header.kind == "policy" else ():
+                if not entry["each_version"]:
+                    del entry["each_version"]
+            value = {key: said for key, said in value.items() if said or key not in ("recognises", "sealed")}
+            value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
+            yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
+
+
+def _rule_name(kind: str, digest: bytes) -> str:
+    return f"policies/{kind}-{digest.hex()[:16]}"
+
+
+def rules_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
+    """The value of `epochs` in the statement."""
+    return {
+        str(number): [_rule_name(*body) for body in epoch.governing()]
+        for number, epoch in enumerate(epochs)
+        if number in used
+    }
+
+
+def rows_in(folder: Path) -> Iterator[Row]:
+    with (folder / LINES).open("rb") as file:
+        for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
+            row = decoded(line, Row, f"line {number} of {LINES}")
+            if row.outcome not in OUTCOMES:
+                raise wrong(f"line {number} of {LINES} has an outcome that is not known here")
+            yield row

@@ -1,0 +1,63 @@
+"""Counts the rows of a report for its page."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from comity.node.audit.old_versions import OldVersions
+from comity.node.audit.question import Question
+from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.sheets import cell_of
+from comity.node.audit.templates import Demand, templates
+from comity.protocol.toml_values import date_of
+
+SHOWN_MAX: Final = 1_000
+_USUAL: Final = ("execute", "voted")
+TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "requester", "orchestrator")))
+
+
+class Tally:
+    """Counts rows, and keeps those that the page shows."""
+
+    def __init__(self, question: Question) -> None:
+        self.template = templates().get(question.template)
+        demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
+        self.groups = {(each.by, each.outcomes): Counter[tuple[str, ...]]() for each in demands if each.by}
+        self.days = Counter[tuple[str, str]]()
+        self.epochs: set[int | None] = set()
+        self.rows = self.unproved = self.with_findings = self.outside = 0
+        self._question, self._period = question, (date_of(question.since), date_of(question.before))
+        self.old = OldVersions()
+        self._kept: dict[bool, list[Row]] = {True: [], False: []}
+
+    def add(self, row: Row) -> None:
+        self.rows += 1
+        self.unproved += not row.bundle
+        is_in_period = self._period[0] <= row.at < self._period[1]
+        self.outside += not (is_in_period and self._question.has(row))
+        self.days[row.at[:10], row.outcome] += 1
+        self.epochs.add(row.epoch)
+        self.old.add(row)
+        for (by, outcomes), counts in self.groups.items():
+            if not outcomes or row.outcome in outcomes:
+                counts[tuple(_value(row, name) for name in by)] += 1
+        self.with_findings += bool(row.found_since)
+        is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
+        kept = self._kept[row.outcome in _USUAL and not is_notable]
+        if len(kept) < SHOWN_MAX:
+            kept.append(row)
+
+    def totals(self) -> dict[str, int]:
+        found = Counter[str]()
+        for (_, outcome), count in self.days.items():
+            found[outcome] += count
+        return {outcome: found[outcome] for outcome in OUTCOMES if found[outcome]}
+
+    def shown(self) -> list[Row]:
+        """The rows of the page. If there are too many, plain permits are left out first."""
+        return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)
+
+
+def _value(row: Row, name: str) -> str:
+    return row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))

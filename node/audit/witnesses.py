@@ -1,0 +1,125 @@
+"""Derives who has cosigned the log of a report, whose cosignatures count, and up to when they confirm the period.
+
+Spec: docs/spec/report.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from comity.attestation.logs.notes import Verifier
+from comity.node.audit.log_files import Mark, Stated, bounds, headers_of
+from comity.node.audit.statement import Audit
+from comity.node.audit.verdict import Confirmation, Verdict, Witness
+from comity.protocol.governance import Epoch
+from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
+from comity.protocol.toml_values import date_of
+
+
+def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> None:
+    """Add the keys that have cosigned, and a doubt for each witness that should have."""
+    stated, before, log = audit.log or Stated(), audit.question.before, verdict.logs[-1]
+    latest, first = audit.made + COSIGNED_AHEAD_S, stated.size - log.size
+    for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
+        verdict.doubt(f"A cosignature of {name} is dated after this report, and confirms nothing.")
+    verdict.witnesses = _witnesses(mark for mark in verdict.marks if mark.at <= latest)
+    if not log.signed:
+        verdict.doubt("The node has signed no checkpoint that its log leads to.", "whole")
+    ordered = sorted(verdict.witnesses, key=lambda witness: (witness.records, witness.until))
+    newest = {witness.member or witness.name: witness for witness in ordered}
+    # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
+    outside = (name for name, witness in newest.items() if not witness.member and witness.records > first)
+    for name in sorted({*_members(verdict.epochs[-1:]), *outside} - {audit.member}):
+        if (witness := newest.get(name)) is None:
+            verdict.doubt(f"{name} has not cosigned the log.")
+            continue
+        # A witness that has just cosigned may have a clock that is behind.
+        is_fresh = witness.records >= first + log.signed and witness.name in stated.fresh
+        if witness.until < before - (LATE_S if is_fresh else 0):
+            advice = "" if stated.fresh else " A running node asks its witnesses for each report."
+            verdict.doubt(f"{name} has cosigned the log only until {date_of(witness.until)}.{advice}")
+    for name in sorted(keyless):
+        verdict.doubt(f"A checkpoint has a line of {name}, and the report lacks the key of that witness.")
+    if all(witness.until < before + LATE_S for witness in verdict.witnesses):
+        for name, why in stated.silent.items():
+            verdict.doubt(f"{name} did not cosign now: {why}.")
+
+
+def _witnesses(marks: Iterable[Mark]) -> list[Witness]:
+    by_key: dict[Verifier, Witness] = {}
+    for mark in sorted(marks, key=lambda mark: (mark.place, mark.at)):
+        if (key := mark.witness) is not None:
+            since = min(mark.at, by_key[key].since) if key in by_key else mark.at
+            by_key[key] = Witness(
+                key.name, mark.member, str(key), since, mark.at, mark.place, confirmed=False
+            )
+    return list(by_key.values())
+
+
+def _members(epochs: Iterable[Epoch]) -> set[str]:
+    return {member.id for epoch in epochs for member in epoch.members}
+
+
+def _members_since(epochs: Sequence[Epoch], at: int) -> set[str]:
+    """The members at a time, and all later members."""
+    first = max((number for number, epoch in enumerate(epochs) if epoch.started <= at), default=0)
+    return _members(epochs[first:])
+
+
+def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifier] = ()) -> None:
+    """Derive the confirmation from the cosignatures of members, and of the keys that the reader has named."""
+    stated, counted = audit.log or Stated(), defaultdict[str, list[Mark]](list)
+    for mark in verdict.marks:
+        if name := _counts_as(mark, verdict, audit, named):
+            counted[name].append(mark)
+    marks = [mark for of_witness in counted.values() for mark in of_witness]
+    keys = {str(mark.witness) for mark in marks}
+    verdict.witnesses = [replace(witness, confirmed=witness.key in keys) for witness in verdict.witnesses]
+    verdict.unwitnessed = stated.size - max((mark.place for mark in marks), default=0)
+    verdict.confirmation = Confirmation(
+        until=_confirmed_until(counted, folder, audit)
+        if _enclose(marks, audit)
+        else dict.fromkeys(counted, 0),
+        members=sorted(_members(verdict.epochs[-1:]) - {audit.member}),
+        unconfirmed=sorted({str(mark.witness) for mark in verdict.marks if mark.witness} - keys),
+        is_alone=_members_since(verdict.epochs, audit.question.since) <= {audit.member},
+    )
+    cosigning = {mark.witness.key for mark in marks if mark.witness}
+    for key in (key for key in named if key.key not in cosigning):
+        verdict.coverage.add(f"The report shows no cosignature of the witness {key}.")
+
+
+def _counts_as(mark: Mark, verdict: Verdict, audit: Audit, named: Sequence[Verifier]) -> str:
+    """The name under which a mark counts; empty if the operator alone could have made it."""
+    if mark.witness is None:
+        return ""
+    for key in named:
+        # The reader trusts this key's clock more than the time that the operator gave the report.
+        if key.key == mark.witness.key:
+            return mark.member or key.name
+    if mark.at > audit.made + COSIGNED_AHEAD_S:
+        return ""
+    return mark.member if mark.member in _members_since(verdict.epochs, mark.at) else ""
+
+
+def _enclose(marks: Sequence[Mark], audit: Audit) -> bool:
+    """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
+    stated = audit.log or Stated()
+    if not marks or stated.headers is None:
+        return False
+    begin, end = bounds(marks, audit.question.since, audit.question.before, stated.size)
+    return stated.headers[0] <= begin.place and end <= stated.headers[1]
+
+
+def _confirmed_until(counted: dict[str, list[Mark]], folder: Path, audit: Audit) -> dict[str, int]:
+    """By witness: the time of its last cosignature, or the second before the oldest record that this lacks."""
+    last = {name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(counted.items())}
+    lacking = dict.fromkeys((place for place, _ in last.values()), INT_MAX)
+    for place, _, header in headers_of(folder, audit.log or Stated()):
+        if header is not None:
+            lacking |= {end: min(at, header.at) for end, at in lacking.items() if end <= place}
+    return {name: max(1, min(at, lacking[place] - 1)) for name, (place, at) in last.items()}

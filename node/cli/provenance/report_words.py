@@ -1,0 +1,72 @@
+"""The lines about a report that `comity audit` and `comity verify` both print."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from comity.node.cli.terminal.output import Console
+from comity.node.cli.terminal.words import counted, when
+
+if TYPE_CHECKING:
+    from comity.attestation.bundles.offline import Report
+    from comity.node.audit.coverage import Coverage
+    from comity.node.audit.headline import Headline
+    from comity.node.audit.statement import Audit
+    from comity.node.audit.verdict import Verdict
+
+SAID_MAX: Final = 20
+"""Findings that are printed. The page and `--json` have more."""
+
+
+def rows_in_words(totals: dict[str, int]) -> str:
+    each = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
+    return counted(sum(totals.values()), "row") + (f" ({each})" if each else "")
+
+
+def coverage_value(coverage: Coverage) -> dict[str, Any]:
+    return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
+
+
+def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline) -> None:
+    """Print the headline with its reasons, the period, the timeline, and what the report proves."""
+    from comity.node.audit.headline import attributed, not_covered, notes_on_witnesses, proofs
+
+    question = audit.question
+    period = (
+        f"From {when(question.since) if question.since else 'the beginning'} to {when(question.before - 1)}."
+    )
+    sections = {
+        **{answer.in_words(): answer.reasons for answer in headline.answers},
+        "Findings:": [attributed(finding, audit) for finding in verdict.coverage.missing],
+        "Period:": [period, *(f"Only with the {name}: {values}" for name, values in question.conditions())],
+        "Not covered:": list(not_covered(audit, verdict)),
+        "Changes of control:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
+        or [verdict.no_events()],
+        "Log and witnesses:": list(proofs(audit, verdict)),
+        "Notes on witnesses, partly the operator's word:": notes_on_witnesses(verdict),
+    }
+    for heading, lines in sections.items():
+        if lines:
+            out.print(heading, *(f"  {line}" for line in lines[:SAID_MAX]))
+        if len(lines) > SAID_MAX:
+            out.print(f"  --json and the page have {len(lines) - SAID_MAX} more.")
+
+
+def say_coverage(out: Console, audit: Audit, verdict: Verdict | None) -> None:
+    """Print the node's word, except for the part that a verdict has stated or corrected."""
+    coverage = verdict.coverage if verdict else audit.coverage
+    if verdict is None or not (coverage.missing_count or verdict.has_losses):
+        out.print(coverage.in_words(is_short=bool(audit.log and audit.log.after)))
+    for each in () if verdict else (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+        out.print(f"  {each}")
+    for member, why in coverage.unasked.items():
+        out.print(f"  {member}: {why}.")
+
+
+def say_members_changed(out: Console, report: Report) -> None:
+    for each in report.members_changed:
+        changes = {"joined": each.joined, "left": each.left, "changed keys": each.new_keys}
+        said = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
+        out.print(f"Since the roots, epoch {each.epoch} ({when(each.drafted)}): {said}")

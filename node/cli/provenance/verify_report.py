@@ -1,0 +1,197 @@
+"""`comity verify` for a folder of `comity audit` or `comity usage`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final, get_args
+
+import typer
+
+from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.roots import Roots, fingerprint
+from comity.attestation.logs.notes import Verifier, parse_verifier
+from comity.node.audit.checking import Checked, check
+from comity.node.audit.continuity import check_after, earlier_report
+from comity.node.audit.folder import verified_statement, wrong
+from comity.node.audit.headline import Headline, headline_of
+from comity.node.audit.rows import OUTCOMES
+from comity.node.audit.statement import PAGE
+from comity.node.audit.timeline import Part
+from comity.node.audit.usage import read_lines
+from comity.node.audit.witnesses import confirm
+from comity.node.cli.provenance.report_words import (
+    SAID_MAX,
+    coverage_value,
+    rows_in_words,
+    say_coverage,
+    say_members_changed,
+    say_verdict,
+)
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, when
+from comity.protocol.errors import ConfigError, DecodeError
+
+_UNCHECKED: Final = (
+    f"The page is unchecked: this report has the form of an earlier release. Do not rely on {PAGE}, or on the column"
+    " `text` of the tables. Ask for a new report."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Demands:
+    """The options `--after`, `--witness` and `--require`."""
+
+    after: Path | None
+    witnesses: list[Verifier]
+    parts: list[str]
+
+    @classmethod
+    def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> Demands:
+        parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
+        for part in (part for part in parts if part not in get_args(Part)):
+            raise ConfigError(f"--require {part!r:.80} is not one of: {', '.join(get_args(Part))}")
+        try:
+            return cls(after, [parse_verifier(text.strip()) for text in witnesses], parts)
+        except DecodeError as exc:
+            raise ConfigError(f"--witness: {exc}") from exc
+
+
+def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bool, as_json: bool) -> None:
+    """Check a folder, and print the result.
+
+    Args:
+        is_pinned: whether the reader knows the roots from elsewhere.
+    """
+    with work("checking the files", as_json=as_json) as shown:
+        statement, unlisted = verified_statement(folder, roots)
+        checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
+        lines = read_lines(folder, statement) if checked is None else []
+        continues = _compare(folder, roots, checked, demands, shown.told)
+    headline = (
+        headline_of(checked.audit, checked.verdict, checked.unproved) if checked and checked.verdict else None
+    )
+    answers = headline.answers if headline and checked and checked.audit.is_derived else ()
+    unmet = [
+        part for part in demands.parts if part not in [answer.part for answer in answers if answer.is_yes]
+    ]
+    value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
+    value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
+    value |= {
+        "coalition": roots.coalition.hex(),
+        "coalition_name": roots.name,
+        "unlisted": unlisted,
+        "unmet": unmet,
+    }
+    if checked is not None:
+        value |= _value(checked) | {"continues": continues, "headline": headline and headline.value()}
+
+    def say(out: Console) -> None:
+        if checked is not None:
+            _say_first(out, checked, headline)
+        out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
+        out.print(f"  fingerprint {value['fingerprint']}")
+        if not is_pinned:
+            out.print(
+                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
+            )
+        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
+        if checked is None:
+            out.print(
+                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
+            )
+        else:
+            _say_checked(out, checked)
+        for name in unlisted[:SAID_MAX]:
+            out.print(f"Note: {name} is no part of what was signed.")
+        if unmet:
+            out.print(
+                f"--require is not met: {', '.join(unmet)}.{'' if answers else ' It needs a checked page.'}"
+            )
+
+    show(value, as_json, say)
+    if value.get("missing_count") or unmet:
+        raise typer.Exit(NEGATIVE)
+
+
+def _compare(
+    folder: Path, roots: Roots, checked: Checked | None, demands: Demands, told: Told
+) -> bool | None:
+    """Add to the verdict what only the reader knows. Returns whether the report continues the earlier report."""
+    if checked is None or checked.verdict is None:
+        if demands.after or demands.witnesses:
+            raise wrong(
+                "the folder has no log, so it continues nothing and has no witness. Ask for a new report"
+            )
+        return None
+    if demands.witnesses:
+        confirm(checked.verdict, folder, checked.audit, demands.witnesses)
+    with earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
+        return check_after(checked.verdict, folder, checked.audit, earlier, told) if earlier else None
+
+
+def _value(checked: Checked) -> dict[str, Any]:
+    audit, verdict = checked.audit, checked.verdict
+    return {
+        "level": checked.level,
+        "rows": sum(audit.totals.values()),
+        "rows_unproved": checked.unproved,
+        "totals": audit.totals,
+        "records": checked.records,
+        "notes": [*checked.notes, *filter(None, [checked.difference])],
+        "votes_rejudged": checked.votes_rejudged,
+        "reworded": sorted(checked.reworded),
+        "form": audit.v,
+        "left_out": checked.left_out,
+        "page_checked": checked.is_page_right,
+        "since": audit.question.since,
+        "before": audit.question.before,
+        "filter": dict(audit.question.conditions()),
+        "members_changed": [asdict(change) for change in checked.proof.report.members_changed],
+        **coverage_value(verdict.coverage if verdict else audit.coverage),
+        **(verdict.value() if verdict else {"enforced": None, "timeline": [], "log": None}),
+    }
+
+
+def _say_first(out: Console, checked: Checked, headline: Headline | None) -> None:
+    if checked.difference:
+        out.print(f"The report is wrong: {checked.difference}")
+    if not checked.audit.is_derived:
+        derived = {outcome: checked.totals[outcome] for outcome in OUTCOMES if checked.totals[outcome]}
+        out.print(_UNCHECKED, f"Totals that follow from the records: {rows_in_words(derived)}.")
+    if checked.verdict is not None and headline is not None:
+        say_verdict(out, checked.audit, checked.verdict, headline)
+
+
+def _say_checked(out: Console, checked: Checked) -> None:
+    say_members_changed(out, checked.proof.report)
+    if checked.is_page_right:
+        out.print(
+            "The page and the tables follow from the records, except for what they mark as the operator's word."
+        )
+    out.print(
+        f"Rows that follow from the records: {checked.totals.total()} of {rows_in_words(checked.audit.totals)}."
+    )
+    if checked.unproved:
+        out.print("  The other rows have no bundle, and are the node's word.")
+    if checked.bundles:
+        judged = counted(checked.votes_rejudged, "vote")
+        out.print(
+            f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
+        )
+    if checked.verdict is None:
+        out.print(
+            "This report is of an earlier release. It has no log, so nothing proves that it is complete."
+        )
+    if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
+        out.print(f"By the word of {checked.audit.member}:")
+        say_coverage(out, checked.audit, checked.verdict)
+    for note in checked.notes:
+        out.print(f"Note: {note}.")
+    for row in checked.left_out[:SAID_MAX]:
+        out.print(f"The report leaves out or misstates this row, which follows from its bundles: {row}")
+    if len(checked.left_out) > SAID_MAX:
+        out.print("--json names more such rows.")

@@ -1,0 +1,8 @@
+import pytest
+
+from stopped_clinic import stopped_clinic
+
+
+@pytest.fixture(scope="package")
+def clinic():
+    yield from stopped_clinic()

@@ -1,0 +1,138 @@
+"""An operator changes a report, and signs it again. `comity verify` fails, or shows the same facts."""
+
+import os
+import re
+import shutil
+from contextlib import suppress
+from random import Random
+
+import msgspec
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from audited import month, rows_of, sign_again, signed_again
+from comity.node.audit.tables import UNPROVED
+from comity.protocol.errors import ComityError
+from command_line import comity
+from houses import short_folder
+
+pytestmark = pytest.mark.xdist_group("changed_reports")
+ALL = ("--require", "enforced,whole,witnessed")
+CHANGES = 60 if os.environ.get("COMITY_THOROUGH") else 3
+"""For each file."""
+
+
+@pytest.fixture(scope="module")
+def reports():
+    async def work(place):
+        async with month(place) as m:
+            whole, _ = await m.audit("--names")
+            return m.north, whole
+
+    with short_folder() as place:
+        with capture_logs():
+            made = trio.run(work, place)
+        yield made
+
+
+def facts(folder, *, with_page):
+    """None if the report fails. The period is the operator's choice, and so is the number of withheld rows."""
+    result = comity("verify", folder, *ALL, "--json", status=None)
+    assert result.status in (0, 1, 2)
+    if result.status:
+        return None
+    rows = [row | {"rows_withheld": 0} for row in rows_of(folder)]
+    events = [(event["at"], event["what"], event["record"]) for event in result.json["timeline"]]
+    shown = [
+        *folder.glob("policies/*"),
+        *([] if with_page else [folder / "report.html", folder / "decisions.csv"]),
+    ]
+    return rows, events, result.json["totals"], {path.name: path.read_bytes() for path in shown}
+
+
+def changed(data, chance):
+    """Another digit, letter or byte, or a line less or more."""
+    pattern, new = chance.choice(
+        [
+            (rb"\d", lambda old: b"%d" % ((int(old) + 1) % 10)),
+            (rb"[a-y]", lambda old: bytes([old[0] + 1])),
+            (rb"(?s).", lambda old: bytes([old[0] ^ 1 << chance.randrange(8)])),
+            (rb".+\n?", lambda old: old * chance.choice((0, 2))),
+        ]
+    )
+    match = chance.choice(list(re.finditer(pattern, data)))
+    return data[: match.start()] + new(match[0]) + data[match.end() :]
+
+
+@pytest.mark.parametrize("with_page", [False, True])
+def test_no_change_of_any_file_changes_a_fact(reports, place, with_page):
+    north, report = reports
+    chance, true, signed = Random(63), facts(report, with_page=with_page), set()
+    assert true is not None
+    names = sorted(path.relative_to(report) for path in report.rglob("*") if path.is_file())
+    for number, name in enumerate([*names, *["statement.json", "decisions.jsonl"] * 3] * CHANGES):
+        folder = shutil.copytree(report, place / str(number))
+        (folder / name).write_bytes(changed((folder / name).read_bytes(), chance))
+        with suppress(ComityError, msgspec.DecodeError, UnicodeDecodeError, FileNotFoundError):
+            signed.add(sign_again(folder, north, with_page=with_page))
+        assert facts(folder, with_page=with_page) in (None, true), (number, name)
+        shutil.rmtree(folder)
+    assert len(signed) > 0.8 * len(names) * CHANGES
+
+
+def with_rows(report, north, folder, rows):
+    shutil.copytree(report, folder)
+    (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
+    return sign_again(folder, north, with_page=True)
+
+
+def test_no_request_and_no_copy_can_be_left_out(reports, place):
+    north, report = reports
+    rows = rows_of(report)
+    assert {"copied", "copy_approved"} <= {row["outcome"] for row in rows}
+    for record in {row["record"] for row in rows}:
+        folder = with_rows(report, north, place / record, [row for row in rows if row["record"] != record])
+        assert "No row shows" in comity("verify", folder, status=1).output
+
+
+@pytest.mark.parametrize("hidden", ["declined", "quarantined"])
+def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, place, monkeypatch, hidden):
+    north, _ = reports
+    if hidden == "declined":
+        monkeypatch.setattr("comity.node.audit.matters.is_answer", lambda word: word.body.claim == "approval")
+    else:
+        monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("revocation",))
+    comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
+    monkeypatch.undo()
+    assert "No row shows" in comity("verify", place / "report", status=1).output
+
+
+def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports, place):
+    north, report = reports
+    lie = {"outcome": "execute", "bundle": "", "own_word": UNPROVED, "text": "All is well."}
+    rows = [row | lie if row["outcome"] == "refuse" else row for row in rows_of(report)]
+    folder = with_rows(report, north, place / "report", rows)
+    assert comity("verify", folder, *ALL, "--json", status=1).json["unmet"] == ["whole"]
+    assert "The operator's word:</b> All is well." in (folder / "report.html").read_text()
+
+
+def test_text_of_the_statement_is_marked(reports):
+    north, report = reports
+    folder = signed_again(report, north, "statement.json", '"missing": []', '"missing": ["<b>Lie"]')
+    assert "The report is wrong: report.html" in comity("verify", folder, status=1).output
+    page = (sign_again(folder, north, with_page=True) / "report.html").read_text()
+    assert page.count("Lie") == page.count("word: &lt;b&gt;Lie") == 1
+
+
+def test_an_earlier_form_is_no_escape(reports):
+    north, report = reports
+    folder = signed_again(report, north, "statement.json", '"v": 5', '"v": 4')
+    folder = signed_again(folder, north, "report.html", "was refused", "was welcome")
+    first, second, *_ = comity("verify", folder).output.splitlines()
+    assert first.startswith("The page is unchecked")
+    assert "1 refuse" in second
+    for part in ("enforced", "whole", "witnessed"):
+        assert comity("verify", folder, "--require", part, "--json", status=1).json["unmet"] == [part]
+    usage = signed_again(report, north, "statement.json", '"claim": "audit"', '"claim": "usage"')
+    comity("verify", usage, status=1)

@@ -1,0 +1,141 @@
+"""The three answers of a report, and the witnesses that count."""
+
+import shutil
+import time
+
+import pytest
+
+from comity.attestation.authority.signing import SigningKey
+from comity.attestation.logs.notes import Note, cosign, parse_note
+from comity.node.audit import sources
+from comity.node.audit.log_writing import LogWriter
+from comity.node.core.own_log import controls
+from comity.node.home.home import NODE_KEY, Home
+from comity.node.home.keystore import load_seed
+from comity.node.maintenance.audit_mode import follow_audit_mode
+from comity.node.maintenance.pruning import open_store, plan
+from comity.node.stopped import prune_stopped, stopped_node
+from comity.node.store.scan import Scan
+from comity.protocol.toml_values import date_of
+from command_line import comity
+from older_stores import sql
+from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
+from studies import AT_HOME, EAST, IN_STUDY, INSTITUTE, NORTH, studies
+from world import SOUTH
+
+ALL = ("--require", "enforced,whole,witnessed")
+
+
+def unmet(folder, *words):
+    result = comity("verify", folder, *ALL, "--json", *words, status=None)
+    assert result.status == bool(result.json["unmet"])
+    return result.json["unmet"]
+
+
+def test_a_witnessed_report_is_green_also_as_a_zip_file(clinic, place):
+    archive = shutil.make_archive(str(place / "report"), "zip", clinic.first.parent, clinic.first.name)
+    assert unmet(clinic.first) == unmet(archive, "--after", archive) == []
+    assert not comity("verify", archive, "--json").json["roots_pinned"]
+    assert '<p class="verdict">' in (clinic.first / "report.html").read_text()
+    assert "is not one of" in comity("verify", archive, "--require", "whole,green", status=2).errors
+    comity(
+        "verify", clinic.first / "statement.bundle", "--roots", clinic.first / "roots.toml", *ALL, status=2
+    )
+
+
+def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], AT_HOME)
+        north.make("secret_patients_2")
+        north.stop()
+        alone = Clinic(Home(north.home), here.place, None, "")
+        for is_cosigned in (False, True):
+            folder, report = alone.audit()
+            page = (folder / "report.html").read_text()
+            assert (report["enforced"], report["headline"]["tone"], unmet(folder)) == (
+                True,
+                "calm",
+                ["witnessed"],
+            )
+            assert report["log"]["unwitnessed"] == report["log"]["logs"][0]["size"]
+            assert ("Unconfirmed" in page, 'class="verdict open"' in page) == (is_cosigned, False)
+            alone.cosigned(int(time.time()) + 25)
+        assert unmet(folder, "--witness", OUTSIDE) == []
+        north.comity("observe", "start", "secret_patients_2")
+        assert unmet(alone.audit()[0]) == ["enforced", "witnessed"]
+
+
+def test_a_pruning_leaves_the_rules_enforced():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], AT_HOME)
+        for _ in range(4):
+            north.make("secret_patients_2")
+        north.stop()
+        with open_store(Home(north.home).store) as store:
+            prune_stopped(Home(north.home), store, plan(store, int(time.time()) + 1))
+        north.comity("audit", "--out", here.place / "report")
+        assert unmet(here.place / "report") == ["whole", "witnessed"]
+
+
+def first_note(clinic):
+    return (clinic.first.with_name("report-1") / "log/1.checkpoint").read_bytes()
+
+
+@pytest.mark.parametrize("script", ["", CUT], ids=["kept", "cut off"])
+def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, script):
+    copy, origin = clinic.copy(place, script + UNSIGN), clinic.said["log"]["logs"][0]["origin"]
+    sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
+    monkeypatch.setattr(sources, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}})
+    folder, report = copy.audit()
+    assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
+    assert "Others confirm it: no, only up to" in comity("verify", folder).output
+
+
+def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic, place):
+    copy = clinic.copy(place, UNSIGN)
+    copy.cosigned(int(time.time()) + 25, first_note(clinic))
+    assert unmet(copy.audit()[0], "--witness", OUTSIDE) == ["witnessed"]
+
+
+def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, monkeypatch):
+    copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.said["headline"]["witnessed_until"]
+    period, log = ("--since", date_of(last - 3_600), "--until", date_of(last)), clinic.said["log"]["logs"][0]
+    assert unmet(copy.audit(*period)[0]) == []
+    note, key = (
+        parse_note((clinic.first / "log/1.checkpoint").read_bytes()),
+        load_seed(copy.home.key(NODE_KEY)),
+    )
+    dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
+    forged = Note(note.text, note.lines[:1]).with_lines(dated).encoded()
+    sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged)
+    monkeypatch.setattr(LogWriter, "_range_of_headers", lambda *_: (log["size"], log["size"]))
+    monkeypatch.setattr(Scan, "matters", lambda _: ())
+    folder, report = copy.audit(*period)
+    assert (report["rows"], unmet(folder)) == (0, ["witnessed"])
+
+
+def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
+    with studies() as here:
+        north, institute, east = map(here.member, (NORTH, INSTITUTE, EAST))
+        here.found("study", [north, institute, east], IN_STUDY)
+        east.stop()
+        time.sleep(1)
+        headline = north.comity("audit", "--out", here.place / "report")["headline"]
+        assert (headline["witnessed"], headline["tone"]) == (True, "warning")
+        assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]
+
+
+def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, monkeypatch):
+    home, counts = clinic.copy(place).home, []
+    for day, word in ((1, "start"), (2, "end")):
+        comity("observe", word, "plain/a", "--home", home.path)
+        with stopped_node(home) as cores, monkeypatch.context() as patched:
+            core = cores[home]
+            follow_audit_mode(core)
+            patched.setattr(type(core.clock), "now", lambda _, day=day: int(time.time()) + day * 86_400)
+            for _ in range(2):
+                follow_audit_mode(core)
+            counts.append(len(controls(core.store, "audit_mode")))
+    assert counts == [2, 3]

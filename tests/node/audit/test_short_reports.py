@@ -1,0 +1,99 @@
+"""A report that names an earlier report has the ids of its period, and roots for the others."""
+
+import json
+import shutil
+from random import Random
+
+import pytest
+
+from audited import rows_of, sign_again
+from comity.attestation.logs.tree import GrowingTree, subtrees_between
+from command_line import comity
+from houses import short_folder
+from stopped_clinic import REFUSAL, UNSIGN, found
+from two_days import two_days
+
+pytestmark = pytest.mark.xdist_group("short_reports")
+ALL = ("--require", "enforced,whole,witnessed")
+
+
+@pytest.fixture(scope="module")
+def days():
+    with short_folder() as place, two_days(place) as made:
+        yield made
+
+
+def test_subtrees_give_the_root_of_their_leaves():
+    chance = Random(3)
+    for size in range(1, 200):
+        leaves, tree, cut = [chance.randbytes(32) for _ in range(size)], GrowingTree(), chance.randrange(size)
+        subtrees = [*subtrees_between(0, cut), *subtrees_between(cut, size)]
+        for first, count in subtrees:
+            tree.add_subtree(count, GrowingTree(leaves[first : first + count]).root())
+        assert tree.root() == GrowingTree(leaves).root()
+        assert len(subtrees) <= 3 * size.bit_length()
+
+
+def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
+    short, whole = (
+        comity("verify", new, "--after", days.earlier, *ALL, "--json").json
+        for new in (days.short, days.whole)
+    )
+    assert (short["continues"], whole["continues"], short["timeline"]) == (True, True, whole["timeline"])
+    assert rows_of(days.short) == rows_of(days.whole)
+    assert sorted(row["outcome"] for row in rows_of(days.short)) == ["declined", "execute", "refuse"]
+    assert (days.short / "log/1.ids").stat().st_size < (days.whole / "log/1.ids").stat().st_size / 4
+    assert "This short report" in (days.short / "report.html").read_text()
+    assert "has all ids" in (days.whole / "report.html").read_text()
+    assert "cannot compare" in comity("verify", days.short, "--after", days.first, status=2).errors
+    assert comity("verify", days.whole, "--after", days.short, "--json").json["continues"]
+
+
+def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(days, place):
+    copy = days.clinic.copy(place)
+    comity("observe", "start", "plain/a", "--home", copy.home.path)
+    comity("key", "renew", "--home", copy.home.path)
+    copy.run()
+    earlier = days.short
+    for words in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
+        folder, report = copy.audit("--after", earlier, *words)
+        assert comity("verify", folder, "--after", earlier, "--json").json["continues"]
+        assert "Audit mode was on" in str(report["headline"]["reasons"]["enforced"])
+        earlier = folder
+
+
+@pytest.mark.parametrize(
+    ("script", "words"),
+    [
+        (f"DELETE FROM records WHERE {REFUSAL}", "is missing"),
+        ("UPDATE records SET at = 5 WHERE log = 'execution'", "No row shows"),
+        (f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL})", "The log was changed"),
+        ("UPDATE subtrees SET root = zeroblob(32)", "The log was changed"),
+        ("DELETE FROM logs", "does not continue"),
+    ],
+)
+def test_an_edit_of_the_store_is_a_finding(days, place, script, words):
+    assert found(
+        days.clinic.copy(place, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
+        words,
+    )
+
+
+def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
+    script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {UNSIGN}"
+    copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
+    copy.run()
+    assert found(copy.audit(*words, status=1)[1], "does not continue")
+    monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._earlier_checkpoints", lambda *_: ())
+    folder, _ = copy.audit(*words)
+    assert comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False
+
+
+def test_no_root_can_stand_for_records_of_the_period(days, place):
+    folder = shutil.copytree(days.short, place / "report")
+    statement, ids = json.loads((folder / "statement.json").read_text()), (folder / "log/1.ids").read_bytes()
+    ((origin, size),) = statement["log"]["logs"].items()
+    statement["log"]["subtrees"][origin].append([size - 1, 1, GrowingTree([ids[-32:]]).root().hex()])
+    (folder / "statement.json").write_text(json.dumps(statement))
+    (folder / "log/1.ids").write_bytes(ids[:-32])
+    assert "lacks ids in the range" in comity("verify", sign_again(folder, days.clinic), status=1).errors
