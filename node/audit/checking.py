@@ -263,8 +263,8 @@ class _Checking:
     def _open(self, name: str) -> None:
         self._name, self._targets, result = name, list[Stored](), self.result
         self._held.clear()
-        for path in (
-            each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))
+        for path in filter(
+            re.compile(rf"bundles/{re.escape(name)}(-[0-9]+)?\.bundle").fullmatch, self._files
         ):
             bundle = verified_bundle(self._folder, path, self._roots)
             self.derived_files.add(path)

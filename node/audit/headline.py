@@ -73,7 +73,10 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
     enforced = _answer(
         "enforced", against, "The log shows no time in the period with enforcement turned off."
     )
-    whole = _answer("whole", against, "No record of the period is missing from the log.")
+    rows = (
+        "Each request has its rows." if audit.has_all_rows else "The choice of rows is the operator's word."
+    )
+    whole = _answer("whole", against, f"No record of the period is missing from the log. {rows}")
     witnessed = _witnessed(audit, verdict, against["witnessed"])
     answers = enforced, whole, witnessed
     if any(against.values()):

@@ -59,7 +59,7 @@ class Stated(msgspec.Struct, kw_only=True):
 
     logs: dict[str, Natural] = {}
     headers: tuple[Natural, Natural] | None = None
-    bundles: list[str] = []
+    bundles: list[Annotated[str, msgspec.Meta(pattern=r"^log/[0-9]+\.bundle\Z")]] = []
     witnesses: list[str] = []
     fresh: list[str] = []
     silent: dict[str, str] = {}
