@@ -119,6 +119,7 @@ nav:
           - spec/causes.md
           - spec/bundle.md
           - spec/logs.md
+          - spec/report.md
           - spec/peer.md
           - spec/sealing.md
           - spec/invitations.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 
@@ -44,11 +45,12 @@ def test_help_and_version_are_printed(words, encoding, expected):
 async def test_verify_answers_as_on_linux(place):
     async with month(place) as clinics:
         report, _ = await clinics.audit()
-        later, _ = await clinics.audit()
+        later, _ = await clinics.audit("--after", report)
         await run(clinics.north, "usage", "--since", "2020-01-01", "--out", place / "usage")
     for name in ("a.txt", "B.txt", "log/c.txt"):
         (report / name).touch()
-    for words in ([report], [later, "--after", report], [place / "usage"]):
+    archive = shutil.make_archive(str(place / "report"), "zip", report)
+    for words in ([archive, "--require", "witnessed"], [later, "--after", report], [place / "usage"]):
         assert elsewhere("verify", *words, encoding="ascii").decode() == comity("verify", *words).output
 
     roots, name = place / "roots.toml", "Zürich Łódź "

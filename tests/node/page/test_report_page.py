@@ -32,6 +32,7 @@ async def test_a_report_is_one_file_that_fits_a_page_and_runs_nothing(
         assert page.pdf().startswith(b"%PDF")
         assert faults(page) == []
         page.goto((plain / "report.html").as_uri())
+        assert page.evaluate("document.querySelector('header').getBoundingClientRect().bottom < innerHeight")
         for name, top in (("totals", 0), ("decisions", page.locator("h2").last.bounding_box()["y"] - 10)):
             file = pictures / f"audit-{name}.png"
             page.screenshot(path=file, full_page=True, clip={"x": 0, "y": top, "width": 900, "height": 1_000})

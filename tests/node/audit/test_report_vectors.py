@@ -1,0 +1,39 @@
+"""Reports that were written once keep their result, and their form keeps its words."""
+
+import json
+import sys
+from unicodedata import category
+
+import pytest
+
+from comity.node.audit.frozen_text import visible_on_page, without_new_characters
+from comity.node.messages.escaping import is_visible, visible
+from report_vectors import VECTORS, result_of, wording
+
+
+@pytest.mark.parametrize(
+    "vector", json.loads((VECTORS / "expected.json").read_text()), ids=lambda vector: vector["about"]
+)
+def test_a_vector_has_its_result(vector):
+    assert result_of(VECTORS, vector) == vector["result"]
+
+
+def test_the_wording_of_the_form_is_frozen():
+    lost = set(json.loads((VECTORS / "wording.json").read_text())) - wording()
+    assert not lost, (
+        "Signed reports have these words. Keep them for this form, and use new words in a new form."
+    )
+
+
+def test_escapes_do_not_depend_on_the_version_of_unicode():
+    newer = "\U0001fae8"
+    assert (
+        without_new_characters(f"ä{newer}") == without_new_characters(visible(f"ä{newer}")) == "ä\\U0001fae8"
+    )
+    assert visible_on_page(f"ä{newer}") == f"ä{newer}"
+    unseen = (
+        sign
+        for sign in map(chr, range(sys.maxunicode + 1))
+        if category(sign) != "Cn" and not is_visible(sign)
+    )
+    assert visible_on_page("".join(unseen)).isascii()

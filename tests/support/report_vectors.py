@@ -1,0 +1,185 @@
+"""Writes tests/vectors/reports for a new form of reports. The vectors of a released form are never written again."""
+
+import ast
+import json
+import shutil
+import sys
+import time
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+import trio
+from structlog.testing import capture_logs
+
+from audited import month, rows_of, sign_again, signed_again
+from comity.attestation.bundles.roots import fingerprint, parse_roots
+from comity.node.audit.tables import UNPROVED
+from comity.node.messages.catalogue import pages
+from command_line import comity
+from houses import short_folder
+from stopped_clinic import OUTSIDE, REFUSAL, UNSIGN
+from two_days import two_days
+
+ROOT = Path(__file__).parents[2]
+VECTORS = ROOT / "tests/vectors/reports"
+OF_AUDIT = """completeness findings headline missing_rows old_versions page past question requests rows tables timeline
+verdict witnesses"""
+WORDED = {
+    **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
+    "node/client/engine_types.py": None,
+    "node/messages/version_states.py": None,
+    "node/messages/sentences.py": {
+        "cause_sentence",
+        "_about",
+        "need_sentence",
+        "obligation_sentence",
+        "_REVIEWER",
+    },
+    "node/messages/terms.py": {"cause_form", "_followed"},
+    "protocol/value_obligations.py": {"in_words"},
+}
+"""The files whose phrases reach a report, each with its definitions if not all of them do."""
+
+
+def wording():
+    """The phrases of the code, the sentences of causes, and the digests of style sheet and templates."""
+    phrases = {
+        f"{page.family} {page.code}: {page.sentence}"
+        for of_code in pages().values()
+        for page in of_code
+        if page.sentence and page.family in ("cause", "node", "need", "obligation")
+    }
+    for name in ("page.css", "templates.toml"):
+        phrases.add(f"{name} {sha256((ROOT / 'node/audit' / name).read_bytes()).hexdigest()}")
+    for path, names in WORDED.items():
+        for definition in ast.parse((ROOT / path).read_text()).body:
+            name = (
+                definition.target.id
+                if isinstance(definition, ast.AnnAssign)
+                else getattr(definition, "name", "")
+            )
+            if names is None or name in names:
+                phrases.update(_phrases(definition))
+    return phrases
+
+
+def _phrases(node):
+    if isinstance(node, ast.Raise) or (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        return
+    text = str(node.value) if isinstance(node, ast.Constant) else ""
+    if " " in text and not text.lstrip().startswith(("CREATE ", "SELECT ", "INSERT ", "DELETE ")):
+        yield text
+    for child in ast.iter_child_nodes(node):
+        yield from _phrases(child)
+
+
+def result_of(folder, vector):
+    """The facts that every verifier has to find."""
+    words = ["--after", folder / vector["after"]] if "after" in vector else []
+    words += ["--witness", vector["witness"]] if "witness" in vector else []
+    run = comity(
+        "verify",
+        folder / vector["report"],
+        "--fingerprint",
+        vector["fingerprint"],
+        *words,
+        "--json",
+        status=None,
+    )
+    if run.status:
+        return {"status": run.status}
+    headline = {name: value for name, value in run.json["headline"].items() if name != "reasons"}
+    facts = {name: run.json[name] for name in ("form", "totals", "rows_unproved", "continues")}
+    return {"status": 0, **facts, **headline, "unwitnessed": run.json["log"]["unwitnessed"]}
+
+
+def _of_two_days(place):
+    with two_days(place, versions=3) as days:
+        node, short = days.clinic, days.short
+
+        def edited(*edit, with_page=True):
+            return sign_again(signed_again(short, node, *edit), node, with_page=with_page)
+
+        yield "earlier", "the first day", days.earlier, {}
+        yield "short", "the second day", short, {"after": "earlier.zip"}
+        yield "whole", "the second day, with all ids", days.whole, {"after": "earlier.zip"}
+        yield "short", "compared with a report that it does not name", short, {"after": "short.zip"}
+        yield (
+            "page",
+            "a sentence of the page",
+            edited("report.html", "was refused", "was welcome", with_page=False),
+            {},
+        )
+        yield (
+            "table",
+            "a cell of the CSV",
+            edited("decisions.csv", '"refuse"', '"execute"', with_page=False),
+            {},
+        )
+        yield "row", "an outcome in all files", edited("decisions.jsonl", '"refuse"', '"execute"'), {}
+        (row,) = (row for row in rows_of(short) if row["outcome"] == "refuse")
+        line, lie = (
+            msgspec.json.encode(row | more).decode() + "\n"
+            for more in ({}, {"outcome": "execute", "bundle": "", "own_word": UNPROVED})
+        )
+        yield "hidden", "a refusal is left out of all files", edited("decisions.jsonl", line, ""), {}
+        yield "unproved", "a false row names no bundle", edited("decisions.jsonl", line, lie), {}
+        (rules,) = short.glob("policies/*.cedar")
+        yield "policy", "a rule", edited(f"policies/{rules.name}", "forbid", "permit"), {}
+        ((subtree, *_),) = json.loads((short / "statement.json").read_text())["log"]["subtrees"].values()
+        yield "subtree", "the root of a subtree", edited("statement.json", subtree[2], "0" * 64), {}
+        yield (
+            "form",
+            "the statement claims form 4",
+            signed_again(days.whole, node, "statement.json", '"v": 5', '"v": 4'),
+            {},
+        )
+        period = ("--since", days.since)
+        time.sleep(2)
+        yield "stale", "the period ends after the last cosignature", node.audit(*period)[0], {}
+        yield (
+            "deleted",
+            "the store lacks a refusal",
+            node.copy(place, f"DELETE FROM records WHERE {REFUSAL}").audit(*period, status=1)[0],
+            {},
+        )
+        alone = node.copy(place, UNSIGN)
+        comity("observe", "start", "plain/b", "--home", alone.home.path)
+        alone.run()
+        alone.cosigned(int(time.time()) + 20)
+        outside = alone.audit(*period)[0]
+        yield "outside", "audit mode, and only an outside key has cosigned", outside, {}
+        yield "outside", "the reader names that key", outside, {"witness": str(OUTSIDE)}
+
+
+def _of_month(place):
+    async def work():
+        async with month(place) as m:
+            return (await m.audit("--names", "--template", "gdpr-30"))[0], (
+                await m.audit("--outcome", "refuse")
+            )[0]
+
+    every, refusals = trio.run(work)
+    yield "month", "many outcomes, with names and a template", every, {}
+    yield "filter", "only refusals", refusals, {}
+    (refusals / "decisions.csv").write_bytes(b"")
+    yield "unsigned", "a file is changed without a new signature", refusals, {}
+
+
+def write(out):
+    out.mkdir()
+    vectors = []
+    for reports in (_of_two_days, _of_month):
+        with short_folder() as place, capture_logs():
+            for name, change, folder, options in reports(place):
+                shutil.make_archive(str(out / name), "zip", folder)
+                pin = fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
+                vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
+                vectors.append(vector | {"result": result_of(out, vector)})
+    for name, value in (("expected", vectors), ("wording", sorted(wording()))):
+        (out / f"{name}.json").write_text(json.dumps(value, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv[1]).resolve())
