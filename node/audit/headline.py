@@ -21,7 +21,7 @@ _QUESTIONS: Final[dict[Part, str]] = {
     "witnessed": "Others confirm it",
 }
 _SHOWS: Final = {
-    "rows": "Apart from signed prunings and losses, the period lacks no record, and no request lacks its rows.",
+    "rows": "The log lists each record of the period, and the rows were compared with that list.",
     "records": "The report has a filter. Its log shows only that no record is missing, not that all rows are here.",
 }
 
@@ -70,13 +70,10 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
         against["whole"].append(
             f"Rows that no bundle proves, and that are the operator's word: {unproved:,}."
         )
-    enforced = _answer(
-        "enforced", against, "The log shows no time in the period with enforcement turned off."
-    )
-    rows = (
-        "Each request has its rows." if audit.has_all_rows else "The choice of rows is the operator's word."
-    )
-    whole = _answer("whole", against, f"No record of the period is missing from the log. {rows}")
+    enforced = _answer("enforced", against, _why_enforced(audit))
+    rows = "Each request is listed." if audit.has_all_rows else "The choice of rows is the operator's word."
+    log = "The log" if verdict.confirmation.until else "The log, for which only the operator vouches,"
+    whole = _answer("whole", against, f"{log} lacks no record of the period. {rows}")
     witnessed = _witnessed(audit, verdict, against["witnessed"])
     answers = enforced, whole, witnessed
     if any(against.values()):
@@ -86,6 +83,18 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
     if _behind(audit, verdict):
         return Headline(answers, "warning")
     return Headline(answers, "green" if witnessed.is_yes else "warning")
+
+
+def _omits_the_past(audit: Audit) -> bool:
+    headers = (audit.log or Stated()).headers
+    return headers is None or headers[0] > 0
+
+
+def _why_enforced(audit: Audit) -> str:
+    text = "The log shows no time in the period with enforcement turned off."
+    return (
+        f"{text} That it was on at the beginning is the operator's word." if _omits_the_past(audit) else text
+    )
 
 
 def _answer(part: Part, against: dict[Part, list[str]], otherwise: str) -> Answer:
@@ -111,7 +120,7 @@ def _witnessed(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
     if against:
         return Answer("witnessed", is_yes=False, reasons=against)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
-        text = f"{', '.join(confirming)} cosigned the log of the whole period."
+        text = f"{', '.join(confirming)} cosigned the log of the whole period against later changes."
         if behind := _behind(audit, verdict):
             text += f" {', '.join(behind)} did not, and may know another history."
         return Answer("witnessed", is_yes=True, reasons=[text], until=latest)
@@ -122,7 +131,7 @@ def _witnessed(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
     elif until:
         text = "No witness confirms which records of the log belong to the period."
     else:
-        text = "No other member has cosigned the log, so this report is the operator's word."
+        text = "The report has no cosignature of another member, so it is the operator's word."
     return Answer("witnessed", is_yes=False, reasons=[text], until=latest)
 
 
@@ -134,9 +143,10 @@ def attributed(text: str, audit: Audit) -> str:
 
 def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
-    stated = audit.log or Stated()
-    yield "Work outside of Comity, assets without rules, and steps in audit mode, which turns enforcement off."
-    yield "Other nodes and coalitions, the content of the data, and whether the rules are adequate."
+    yield "Work outside of Comity, which applies the rules. Data sets (assets) without rules, and steps in audit mode, which turns enforcement off."
+    yield "Other servers (nodes) and coalitions, the content of the data, and whether the rules are adequate."
+    if earlier := (audit.log or Stated()).after:
+        yield f"Earlier periods. Verify also with --after, and the report that the operator dates {date_of(earlier.made)}."
     hidden = ["work that the node never logged, or a second log"]
     if verdict.confirmation.until:
         hidden.append("records that no witness confirms")
@@ -144,8 +154,8 @@ def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
         hidden.append("any record, by writing the log anew")
     if not audit.has_all_rows:
         hidden.append("rows, because the report has a filter or no bundles")
-    if stated.headers is None or stated.headers[0]:
-        hidden.append("changes of control before the period, such as the start of audit mode")
+    if _omits_the_past(audit):
+        hidden.append("events before the period")
     if not verdict.confirmation.is_alone:
         hidden.append("decisions on partners' requests")
     hidden.append("that a result or a key was later found to be bad")
@@ -160,6 +170,8 @@ def proofs(audit: Audit, verdict: Verdict) -> Iterator[str]:
         return
     if verdict.shows in _SHOWS and not verdict.coverage.missing_count:
         yield _SHOWS[verdict.shows]
+    if verdict.has_losses:
+        yield "The node has signed that it pruned or lost records, in this period or at another time."
     if stated.after is None:
         yield "The report has all ids of the log. `comity verify --after` can compare it with any earlier report."
     else:

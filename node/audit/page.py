@@ -109,7 +109,8 @@ def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterato
         more = " More reasons follow below." if others else ""
         yield f'<span class="answer"><b>{_text(answer.in_words())}</b> {_text(first)}{more}</span>'
     yield "</p><p>Rely on this page only after <code>comity verify FOLDER --fingerprint FINGERPRINT</code> has checked"
-    yield "it. Get the fingerprint from a member, apart from the report.</p>"
+    source = "a member other than the operator" if verdict.confirmation.members else "the operator beforehand"
+    yield f"its folder, and printed the same answers. Get the coalition's fingerprint from {source}.</p>"
     yield f"<h2>Not covered</h2>{_list(not_covered(audit, verdict))}"
 
 
@@ -128,7 +129,7 @@ def _log(audit: Audit, verdict: Verdict) -> Iterator[str]:
         (_time(date_of(event.at)), _text(event.text), f'<span class="word">{event.record[:16]}</span>')
         for event in verdict.timeline
     ]
-    yield "<h2>Changes of control</h2>"
+    yield "<h2>Changes of control</h2><p>These are changes of rules, members, keys, enforcement and the log.</p>"
     yield _table(("time", "change", "record"), events, "wide") if events else f"<p>{verdict.no_events()}</p>"
     yield "<h2>Log and witnesses</h2><p>The operator's node logs each record that it signs. A witness cosigns that log,"
     yield "so that nobody can change it later. A witness does not check that the records are true.</p>"
@@ -140,6 +141,8 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     if not tally.rows:
         yield "<p>No request and no copy answers this question.</p>"
         return
+    yield "<p>A row is one decision, answer or copy, so a request can have several rows."
+    yield f"Copies for partners among these rows: {audit.totals.get('copied', 0):,}.</p>"
     lines = [(_outcome(name), OUTCOMES[name], f"{count:,}") for name, count in audit.totals.items()]
     yield _table(("outcome", "meaning", "rows"), [*lines, ("<b>all</b>", "", f"<b>{tally.rows:,}</b>")])
     if tally.unproved:
@@ -148,7 +151,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         yield f"<p>A request has all of its rows here. Rows outside of the period or the filter: {tally.outside:,}.</p>"
     if tally.with_findings:
         yield '<p class="verdict open">'
-        yield f"Rows with a finding on a key, an approval or a version: {tally.with_findings:,}."
+        yield f"Rows whose request, key, approval or data was later withdrawn or found wrong: {tally.with_findings:,}."
         yield "Their text says “Found since”, and the field <code>found_since</code> has the records.</p>"
     if old := tally.old.lines():
         heads = ("asset", "versions", "who had them", "copies deleted", "own files deleted")

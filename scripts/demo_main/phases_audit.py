@@ -45,7 +45,8 @@ def audit(stage: Stage) -> None:
         )
         witnesses = sorted({each["member"] for each in made["log"]["witnesses"]})
         story.say(f"its log was cosigned by {', '.join(witnesses)}")
-        story.say(" ".join((made["log"]["headline"], *made["log"]["exceptions"])))
+        for part, reasons in made["headline"]["reasons"].items():
+            story.say(f"{part}: {'yes' if made['headline'][part] else 'no'}. {' '.join(reasons)}")
         story.claim(
             "audit_verified",
             {

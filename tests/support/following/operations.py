@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from base64 import b64decode
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
@@ -555,8 +556,16 @@ class Operations:
         expect(is_witnessed, "a log is not witnessed", coalition, said["log"])
         lacking = CONTROL - {each["what"] for each in said["timeline"]}
         expect(not lacking and not said["enforced"], "a timeline hides a change", coalition, lacking)
+        short = self.place / f"short-{coalition}"
+        self.at.comity(
+            "audit", "--after", folder, "--since", "2020-01-01", "--out", short, "--coalition", coalition
+        )
+        later = comity("verify", short, "--after", folder, "--witness", self.at.witness.key(), "--json").json
+        is_same = (later["continues"], later["totals"]) == (True, said["totals"])
+        expect(is_same and later["headline"]["witnessed"], "a short report differs", coalition, later)
         # The bundles among these files have the records of control.
         data = b"".join(path.read_bytes() for path in (folder / "log").iterdir())
+        data += b"".join(map(b64decode, (folder / "log/observations").read_bytes().splitlines()))
         self.oracle.no_marker(data, Rules("rule", "name", listed=True), "the log in a report")
         expect(coalition == STUDY or OBSERVED.encode() in data, "a log lacks its audit mode", coalition)
         found = [each for each in foreign if each.encode() in data or each in data.hex()]
