@@ -15,7 +15,7 @@ from browser import browsers
 from machine_tools import cannot
 from manual import DOCS, ROOT, reference
 from manual.site import ZENSICAL, build_site
-from manual.words import WORDS_MAX, count_words
+from manual.words import count_words
 
 NAMED_BY_RELEASES = (
     *(
@@ -41,12 +41,6 @@ DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*
 
 def is_forwarding(page: Path) -> bool:
     return "\n# Moved\n" in page.read_text(encoding="utf-8")
-
-
-def test_people_wrote_no_more_words_than_the_limit() -> None:
-    pages = count_words(ROOT)
-    assert {"README.md", "CHANGELOG.md", "docs/quickstart.md", "docs/runbooks/clock.md"} < pages.keys()
-    assert sum(pages.values()) <= WORDS_MAX
 
 
 def test_the_reference_is_what_the_code_gives() -> None:

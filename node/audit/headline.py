@@ -143,10 +143,13 @@ def attributed(text: str, audit: Audit) -> str:
 
 def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
-    yield "Work outside of Comity, which applies the rules. Data sets (assets) without rules, and steps in audit mode, which turns enforcement off."
+    yield (
+        "Work outside of Comity, which applies the rules. Data sets (assets) without rules, and steps in audit mode,"
+        " which turns enforcement off."
+    )
     yield "Other servers (nodes) and coalitions, the content of the data, and whether the rules are adequate."
     if earlier := (audit.log or Stated()).after:
-        yield f"Earlier periods. Verify also with --after, and the report that the operator dates {date_of(earlier.made)}."
+        yield f"Earlier periods. Verify also --after the report that the operator dates {date_of(earlier.made)}."
     hidden = ["work that the node never logged, or a second log"]
     if verdict.confirmation.until:
         hidden.append("records that no witness confirms")

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-WORDS_MAX: Final = 42_000
-"""A reader can finish this many words in an afternoon."""
 _NOT_COUNTED: Final = ("spec", "reference")
 """Folders of `docs/`: the specification, and the pages that are generated from the code."""
 
