@@ -1,0 +1,513 @@
+"""Verify an audit report of form 4 or 5 by docs/spec/report.md, without the product's code."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import time
+from base64 import b64decode, b64encode
+from collections import Counter
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+from reader import Bundle, fingerprint, read_roots, verified
+from reader_forms import TYPE, Bad, decode, key_id
+from reader_records import Record, need, valid
+
+UNCHECKED = (
+    "report.html, the policies' JSON, and whether the statement lists further files",
+    "all columns but at, outcome, asset, member, purpose, decision, answer, versions and votes",
+    "whether rows are missing under a filter",
+    "proofs of two histories, the operator's note of a copied store, and the votes' judgements",
+)
+LATE_S, COSIGNED_AHEAD_S = 600, 30
+FILTERS = ("classes", "assets", "purposes", "people", "agents", "partners", "outcomes")
+TIMELINE = {"epoch", "owner_policy", "revocation", "suspension", "misbehaviour"}
+CONTROLS = ("log_begins", "records_lost", "pruned", "audit_mode")
+WRITERS_ONLY = {"result_waits", "looked", "deleted"}
+COPIES = {
+    ("released_to", "observed"): "copied",
+    ("released_to", "approved"): "copy_approved",
+    ("copy_declined", "observed"): "result_declined",
+    ("copy_waits", "observed"): "result_waits",
+    ("looked", "observed"): "looked",
+    ("deleted", "withdrawn"): "deleted",
+}
+ANSWERS = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
+FORMULA = re.compile('((?:^|[;,\t\r\n])[\\s"]*)(?=[-=+@\uff1d\uff0b\uff0d\uff20])')
+Map = dict[str, Any]
+Records = dict[bytes, Record]
+
+
+class Mark(NamedTuple):
+    """A valid cosignature. `member` is empty for an outside witness."""
+
+    place: int
+    at: int
+    member: str
+    key: bytes
+
+
+def sha(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()
+
+
+def root(nodes: dict[tuple[int, int], bytes], first: int, size: int) -> bytes:
+    """The tree hash of RFC 9162, from the hashes of leaves and subtrees by their first leaf and size."""
+    if (first, size) in nodes:
+        return nodes[first, size]
+    need(size > 1, "the log has no root at this size")
+    left = 1 << ((size - 1).bit_length() - 1)
+    return sha(b"\1" + root(nodes, first, left) + root(nodes, first + left, size - left))
+
+
+def signature(note: str, name: str, typed_key: bytes) -> bytes:
+    """The first signature in a note with the name and ID of a key; empty if there is none."""
+    lines = [line.split(" ") for line in note.split("\n")[4:-1]]
+    values = [b64decode(line[2]) for line in lines if line[:2] == ["\u2014", name]]
+    return next((v[4:] for v in values if v[:4] == sha(f"{name}\n".encode() + typed_key)[:4]), b"")
+
+
+def signs(key: bytes, value: bytes, text: str) -> bool:
+    return valid("ed25519", key, (b"", "ed25519", value), text.encode())
+
+
+def public_key(verifier_key: str) -> bytes:
+    return b64decode(verifier_key.split("+", 2)[2])[1:]
+
+
+def control(header: Map) -> str:
+    """The change of control that a header's subject stands for, if any."""
+    return next((c for c in CONTROLS if header.get("subject") == [sha(f"comity control {c}".encode())]), "")
+
+
+def members(epoch: Record) -> set[str]:
+    return {member["id"] for member in epoch.body["members"]}
+
+
+def cell(value: Any) -> str:
+    text = " | ".join(value) if isinstance(value, list) else "" if value is None else str(value)
+    return '"' + FORMULA.sub(r"\1'", text).replace('"', '""') + '"'
+
+
+def credentials(record: Record, records: Records) -> list[Map]:
+    """The credentials above a record, the nearest first."""
+    above = records.get(record.header.get("authority", b""))
+    return [above.body, *credentials(above, records)] if above and above.kind == "credential" else []
+
+
+def revoked(subject: Record, about: list[Record], records: Records) -> list[Record]:
+    """The revocations that act on a record (decision.md section 3)."""
+    keys = {subject.header["key"], *(key_id(body["key"]) for body in credentials(subject, records))}
+    against = [r for r in about if r.kind == "revocation" and subject.id in r.header.get("subject", [])]
+    entitled = [r for r in against if "authority" not in r.header or r.header["key"] in keys]
+    return [r for r in entitled if r.header["member"] == subject.header["member"]]
+
+
+def new_row(outcome: str, at: int, **columns: Any) -> Map:
+    row = {"outcome": outcome, "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))}
+    return row | {"decision": "", "answer": "", "versions": [], "votes": []} | columns
+
+
+def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator[Map]:
+    """The rows that an observation about copies can have: one for each version that fits its subject."""
+    header, outcome = record.header, COPIES[record.body["claim"], record.header["outcome"]]
+    outcome = "result_approved" if outcome == "copy_approved" and "shown" in record.body else outcome
+    for version in (r for r in about if r.header.get("outcome") == "promoted"):
+        asset, member = version.body["asset"], header["member"]
+        subjects = {"copy_approved": sha(asset.encode()), "deleted": sha(b"deleted" + version.id)}
+        signer_fits = bool(credentials(record, records)) == (outcome == "looked")
+        counts = outcome not in WRITERS_ONLY or (signer_fits and member == version.header["member"])
+        if counts and subjects.get(outcome, version.id) in header["subject"]:
+            row = new_row(outcome, header["at"], asset=asset, member=member, versions=[version.id.hex()])
+            yield row | {"purpose": version.header["governance"]["purpose"]}
+
+
+def class_rows(
+    intent: Record, index: int, about: list[Record], records: Records, statement: Map
+) -> list[Map]:
+    """The rows of one class of an intent (section 4)."""
+
+    def modes(votes: list[Record]) -> list[str]:
+        return sorted(
+            f"{v.header['member']}: {v.body['judgements'][index]['outcome']['mode']}" for v in votes
+        )
+
+    member, asset, rows = intent.header["member"], intent.body["classes"][index]["asset"], []
+    related = [r for r in about if intent.id in (r.body.get("intent"), *r.header.get("subject", []))]
+    related.sort(key=lambda r: (r.body.get("t", 0), r.header["at"], r.id))
+    decisions = [r for r in related if r.kind in {"permit", "refusal"} and r.header["member"] == member]
+    made = [r for r in related if r.header.get("outcome") == "promoted" and r.body["asset"] == asset]
+    newest = {r.body["ask"]: r for r in decisions}
+    for decision in decisions:
+        body = decision.body
+        versions = sorted(r.id.hex() for r in made if r.body["permit"] == decision.id)
+        votes = modes([records[i] for i in body["votes"]])
+        unclaimed = "refuse" if any(vote.endswith(": refuse") for vote in votes) else "defer"
+        mode = next((c["mode"] for c in body.get("claims", []) if c["index"] == index), unclaimed)
+        if versions or newest[body["ask"]] is decision:
+            rows.append(new_row(mode, body["t"], decision=decision.id.hex(), versions=versions, votes=votes))
+    decline = None
+    for answer in related:
+        outcome = ANSWERS.get((answer.body.get("claim", ""), answer.header.get("outcome", "")))
+        if outcome and any("approve" in body["actions"] for body in credentials(answer, records)[:1]):
+            rows.append(new_row(outcome, answer.header["at"], answer=answer.id.hex()))
+            if not revoked(answer, about, records):
+                decline = rows[-1] if outcome == "declined" else None
+    decided = max((r.body["t"] for r in decisions), default=-1)
+    last = list(
+        {r.header["member"]: r for r in related if r.kind == "vote" and r.body["t"] > decided}.values()
+    )
+    needs = {n["code"] for vote in last for n in vote.body["judgements"][index]["outcome"].get("needs", [])}
+    withdrawn = revoked(intent, about, records)
+    if decline and "approval" in needs and not withdrawn:
+        decline["votes"] = modes(last)
+    elif last or not decisions:
+        waiting = "expired" if intent.body["expires"] <= statement["made"] else "defer"
+        outcome = "withdrawn" if withdrawn else "voted" if member != statement["member"] else waiting
+        at = max((vote.body["t"] for vote in last), default=intent.header["at"])
+        rows.append(new_row(outcome, at, votes=modes(last)))
+    return [row | {"asset": asset, "member": member, "purpose": intent.body["purpose"]} for row in rows]
+
+
+class Report:
+    """A report with a verified statement (section 2). A failed MUST and a finding both raise `Bad`."""
+
+    def __init__(self, files: dict[str, bytes], trusted: str) -> None:
+        self.roots, self.digest = read_roots(files["roots.toml"]), sha(files["statement.json"])
+        need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
+        statement = self.statement = json.loads(files["statement.json"])
+        need(statement["v"] in {4, 5} and statement["claim"] == "audit", "the form is unknown")
+        self.member, self.log, question = statement["member"], statement["log"], statement["question"]
+        self.since, self.before = question["since"], question["before"]
+        self.complete = self.log["headers"] is not None and not any(question[name] for name in FILTERS)
+        bundle = self.bundle(files["statement.bundle"])
+        signed = bundle.records[bundle.targets[0]]
+        need((signed.kind, signed.body["claim"]) == ("observation", "audit"), "the claim is not audit")
+        need(bundle.find(signed.header["authority"], "node_certificate"), "the signer is not a node")
+        stated = signed.body["shown"], signed.header["member"], signed.header["at"]
+        need(stated == (self.digest, self.member, statement["made"]), "another statement was signed")
+        self.epochs = list(bundle.epochs.values())
+        need(self.epochs[-1].body["coalition_name"] == statement["coalition"], "the coalition's name differs")
+        self.files = {path: files[path] for path in statement["files"]}
+        for path, data in self.files.items():
+            need(sha(data).hex() == statement["files"][path], f"{path} has another digest")
+        self.rows = [json.loads(line) for line in self.files["decisions.jsonl"].splitlines()]
+        self.records: Records = {}
+        self.ids: dict[int, bytes] = {}
+        self.headers: dict[int, Map] = {}
+        self.trees: dict[str, dict[tuple[int, int], bytes]] = {}
+        self.marks: list[Mark] = []
+        self.size, self.gap = 0, False
+
+    def bundle(self, data: bytes) -> Bundle:
+        return verified(data, self.roots["coalition"], self.roots["epoch_number"], self.roots["epoch"])
+
+    def lines(self, path: str) -> list[bytes]:
+        return [b64decode(line, validate=True) for line in self.files[path].splitlines()]
+
+    def changes(self, claim: str) -> list[Map]:
+        """The parameters and times of the changes of control with one claim."""
+        records = [r for r in self.controls if r.body["claim"] == claim]
+        return [Counter(r.body.get("parameters", {}) | {"at": r.header["at"]}) for r in records]
+
+    def read_tree(self, number: int, origin: str, size: int) -> None:
+        nodes = self.trees[origin] = {}
+        data, subtrees = self.files[f"log/{number}.ids"], self.log.get("subtrees", {}).get(origin, [])
+        need(self.log.get("after") or not subtrees, "a whole report has subtrees")
+        need(len(data) == 32 * (size - sum(tree[1] for tree in subtrees)), "the number of ids is wrong")
+        end, leaves = 0, list[int]()
+        for first, count, digest in subtrees:
+            aligned = count > 0 and count.bit_count() == 1 and first % count == 0
+            need(aligned and end <= first <= size - count, "a subtree is misplaced")
+            leaves += range(end, first)
+            nodes[first, count], end = bytes.fromhex(digest), first + count
+        for index, leaf in enumerate([*leaves, *range(end, size)]):
+            self.ids[self.size + leaf] = data[32 * index : 32 * index + 32]
+            nodes[leaf, 1] = sha(b"\0" + self.ids[self.size + leaf])
+
+    def read_marks(self, number: int, origin: str) -> None:
+        records = list(self.records.values())
+        certificates = [r for r in records if r.kind == "node_certificate"]
+        own = {
+            r.body["key"]["value"]: r.body["key"] for r in certificates if r.header["member"] == self.member
+        }
+        prefix = f"{self.member[:170]}/log/{self.roots['coalition'][:16].hex()}/"
+        key = {prefix + key_id(own[value])[:16].hex(): value for value in own}[
+            re.sub(r"/\d{1,12}$", "", origin)
+        ]
+        key_hash = sha(f"{origin}\n\1".encode() + key)[:4].hex()
+        vkey = f"{origin}+{key_hash}+".encode() + b64encode(b"\1" + key) + b"\n"
+        need(self.files.get(f"log/{number}.vkey", vkey) == vkey, "the log's verifier key is wrong")
+        outside = {public_key(text): text.split("+")[0] for text in self.log["witnesses"]}
+        cosigners = []
+        for certificate in certificates:
+            value, member = certificate.body["key"]["value"], certificate.header["member"]
+            outside.pop(value, None)
+            stolen = any("compromised_since" in r.body for r in revoked(certificate, records, {}))
+            if value == key if member == self.member else value not in own and not stolen:
+                cosigners.append((certificate.body["node"].removeprefix("spiffe://"), value, member))
+        cosigners += [
+            (name, k, "") for k, name in outside.items() if not name.startswith(f"{self.member}/node/")
+        ]
+        notes = [self.files[f"log/{number}.checkpoint"], *self.lines(f"log/{number}.notes")]
+        for note in (data.decode() for data in notes if data):
+            size = int(note.split("\n")[1])
+            text = f"{origin}\n{size}\n{b64encode(root(self.trees[origin], 0, size)).decode()}\n"
+            need(note.startswith(text + "\n"), "the leaves do not lead to a checkpoint")
+            need(signs(key, signature(note, origin, b"\1" + key), text), "a checkpoint is not signed")
+            for name, value, member in cosigners:
+                cosigned = signature(note, name, b"\4" + value)
+                at = int.from_bytes(cosigned[:8])
+                if 0 < at < 1 << 63 and signs(value, cosigned[8:], f"cosignature/v1\ntime {at}\n{text}"):
+                    self.marks.append(Mark(self.size + size, at, member, value))
+
+    def check_logs(self) -> None:
+        """Section 3, checks 1 to 4."""
+        for bundle in (self.bundle(self.files[path]) for path in self.log["bundles"]):
+            self.records |= bundle.records | bundle.epochs
+            self.epochs = list(bundle.epochs.values())
+        for number, (origin, size) in enumerate(self.log["logs"].items(), 1):
+            self.read_tree(number, origin, size)
+            self.read_marks(number, origin)
+            self.size += size
+        logged = [self.records[i] for i in dict.fromkeys(self.ids.values()) if i in self.records]
+        self.timeline = [r for r in logged if r.kind in TIMELINE or control(r.header)]
+        own = [r for r in logged if r.header["member"] == self.member and "authority" in r.header]
+        own = [r for r in own if not credentials(r, self.records)]
+        self.controls = [r for r in own if control(r.header) == r.body.get("claim")]
+        begins = {change["log"]: change for change in self.changes("log_begins")}
+        named = {
+            r.body["parameters"]["log"] for r in self.records.values() if control(r.header) == "log_begins"
+        }
+        need(begins.keys() == self.trees.keys() == named, "a log or its beginning is missing")
+        previous: list[Any] = [0, 0, 0]
+        for origin, size in self.log["logs"].items():
+            need(
+                [begins[origin][n] for n in ("previous", "size", "root")] == previous, "the logs do not join"
+            )
+            previous = [origin, size, root(self.trees[origin], 0, size).hex()]
+        for count, record in enumerate(self.controls):
+            need(
+                record.body.get("parameters", {}).get("controls", 0) <= count,
+                "a change of control is missing",
+            )
+
+    def includes_bounds(self, marks: list[Mark]) -> bool:
+        limit = min((m.place for m in marks if m.at >= self.since - LATE_S), default=self.size)
+        older = [m for m in marks if m.at < self.since - LATE_S and m.place <= limit]
+        first = max((m.place for m in [m for m in older if m.member != self.member] or older), default=0)
+        later = [m for m in marks if m.member != self.member] or marks
+        end = min((m.place for m in later if m.at >= self.before + LATE_S), default=self.size)
+        return bool(self.log["headers"] and self.log["headers"][0] <= first and end <= self.log["headers"][1])
+
+    def check_headers(self) -> None:
+        """Section 3, checks 5 to 7."""
+        need(self.includes_bounds(self.marks), "the range is too narrow")
+        prunings, gone = sorted(self.changes("pruned"), key=lambda change: change["position"]), []
+        for place, data in zip(range(*self.log["headers"]), self.lines("log/headers"), strict=True):
+            leaf = self.ids[place]
+            if data:
+                signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(data), data)
+                need(sha(signed) == leaf, "a header does not give its leaf")
+                header = self.headers[place] = decode(data)
+                belongs = header["kind"] in TIMELINE or control(header)
+                need(not belongs or leaf in self.records, "the timeline lacks a record")
+            else:
+                pruning = next((p for p in prunings if p["position"] > place), {"records": 0})
+                pruning["records"] -= 1
+                need(pruning["records"] >= 0, "a record is gone")
+                gone.append(place)
+        self.gap |= max(gone, default=-1) > min(self.own_headers(), default=self.size)
+
+    def own_headers(self) -> dict[int, Map]:
+        period = range(self.since, self.before)
+        return {p: h for p, h in self.headers.items() if h["member"] == self.member and h["at"] in period}
+
+    def check_rows(self) -> None:
+        """Sections 4 and 9."""
+        groups: dict[str, list[Map]] = {}
+        for row in self.rows:
+            groups.setdefault(row["record"], []).append(row)
+            need(row["bundle"] or "No bundle proves this row." in row["own_word"], "a row lacks its warning")
+        need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
+        bundles = {
+            path: self.bundle(data) for path, data in self.files.items() if path.startswith("bundles/")
+        }
+        for name, number in sorted({(row["record"], row["bundle"]) for row in self.rows if row["bundle"]}):
+            parts = [b for path, b in bundles.items() if re.split("[-/.]", path)[1] == number]
+            self.check_record(bytes.fromhex(name), [r for r in groups[name] if r["bundle"] == number], parts)
+        need(Counter(row["outcome"] for row in self.rows) == self.statement["totals"], "the totals differ")
+        table = [*map(list, self.rows[:1]), *(row.values() for row in self.rows)]
+        text = "\ufeff" + "".join(",".join(map(cell, line)) + "\r\n" for line in table)
+        csv = self.files["decisions.csv"]
+        need(csv == text.encode() if self.rows else len(csv.splitlines()) == 1, "the CSV differs")
+        for record in (r for bundle in bundles.values() for r in bundle.records.values()):
+            if record.kind in {"policy", "owner_policy"} and record.body.get("rules"):
+                path = f"policies/{record.kind}-{sha(record.body_bytes)[:8].hex()}.cedar"
+                need(self.files[path] == record.body["rules"].encode(), "a policy's rules differ")
+        epochs = {}
+        for number in {row["epoch"] for row in self.rows} - {None}:
+            body = self.epochs[number].body
+            rules = [("taxonomy", body["taxonomy"]), *(("policy", digest) for digest in body["policies"])]
+            epochs[str(number)] = [f"policies/{kind}-{digest[:8].hex()}" for kind, digest in rules]
+        need(epochs == self.statement["epochs"], "the epochs' policies differ")
+
+    def check_record(self, record_id: bytes, rows: list[Map], bundles: list[Bundle]) -> None:
+        records = {i: record for bundle in bundles for i, record in bundle.records.items()}
+        record, about = records[record_id], [records[i] for i in {i for b in bundles for i in b.targets}]
+        if record.kind == "intent":
+            classes = range(len(record.body["classes"]))
+            derived = [row for i in classes for row in class_rows(record, i, about, records, self.statement)]
+            need(not self.complete or len(rows) >= len(derived), "a record lacks one of its rows")
+        else:
+            need(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
+            derived = list(copy_rows(record, about, records))
+        for row in (row | {"versions": sorted(row["versions"])} for row in rows):
+            fitting = [columns for columns in derived if columns.items() <= row.items()]
+            need(fitting, "a row does not follow from its records")
+            derived.remove(fitting[0])
+
+    def check_missing(self, pruned: int) -> None:
+        """Section 5. Form 4 has no bodies of observations."""
+        own, bodies = self.own_headers(), dict[int, bytes]()
+        if self.statement["v"] == 5:
+            places = [place for place, header in own.items() if header["kind"] == "observation"]
+            bodies = dict(zip(places, self.lines("log/observations"), strict=True))
+        records, decisions, answers = (
+            {row[n] for row in self.rows} for n in ("record", "decision", "answer")
+        )
+        versions = {version for row in self.rows if row["decision"] for version in row["versions"]}
+        taken_back = {entry for row in self.rows for entry in row["taken_back"]}
+        permits = [(h.get("subject"), h["at"]) for h in self.headers.values() if h["kind"] == "permit"]
+        for place, header in own.items():
+            name, kind, outcome = self.ids[place].hex(), header["kind"], header.get("outcome", "")
+            subject, shown = header.get("subject", [b""])[0].hex(), True
+            if header["at"] < pruned:
+                continue
+            if kind in {"intent", "vote"}:
+                shown = (name if kind == "intent" else subject) in records
+            elif kind in {"permit", "refusal"}:
+                shown = name in decisions or (
+                    kind == "permit" and (header["subject"], header["at"] + 1) in permits
+                )
+            elif outcome == "promoted":
+                shown = name in versions
+            elif outcome in {"rolled_back", "quarantined"} and subject in versions:
+                shown = f"{outcome} {subject}" in taken_back
+            elif place in bodies:
+                need(sha(bodies[place]) == header["body"]["digest"], "an observation has another body")
+                claim = decode(bodies[place])["claim"], outcome
+                if claim in ANSWERS:
+                    shown = subject not in records or name in answers
+                elif claim in COPIES and name not in records:
+                    shown = self.gap = COPIES[claim] in WRITERS_ONLY
+            need(shown, f"no row shows the {kind} {name}")
+
+    def check_continues(self, earlier: Report) -> None:
+        """Section 8."""
+        for origin, size in earlier.log["logs"].items():
+            need(
+                root(self.trees[origin], 0, size) == root(earlier.trees[origin], 0, size),
+                "the log was changed",
+            )
+        needed = earlier.timeline if self.log["headers"] and not self.log.get("after") else earlier.controls
+        need({r.id for r in needed} <= {r.id for r in self.timeline}, "the timeline lacks an earlier record")
+
+    def members_since(self, at: int) -> set[str]:
+        """The other members of the epoch in force at a time, and of later epochs."""
+        first = max((n for n, epoch in enumerate(self.epochs) if epoch.body["started"] <= at), default=0)
+        return {member for epoch in self.epochs[first:] for member in members(epoch)} - {self.member}
+
+    def witnesses(self, named: set[bytes]) -> Map:
+        """Section 6, and the tone of a report that is enforced and whole."""
+        marks, latest = (
+            [m for m in self.marks if m.member != self.member],
+            self.statement["made"] + COSIGNED_AHEAD_S,
+        )
+        need(named <= {mark.key for mark in marks}, "a named witness has not cosigned")
+        marks = [
+            m for m in marks if m.key in named or (m.at <= latest and m.member in self.members_since(m.at))
+        ]
+        until = {}
+        for mark in sorted(marks) if self.includes_bounds(marks) else []:
+            later = [header["at"] - 1 for place, header in self.headers.items() if place >= mark.place]
+            until[mark.member or mark.key.hex()] = min([mark.at, *later])
+        confirming = {witness for witness, at in until.items() if at >= self.before - 1}
+        green = confirming and confirming >= members(self.epochs[-1]) - {self.member}
+        calm = not self.members_since(self.since) and all(mark.member for mark in marks)
+        return {
+            "witnessed": bool(confirming),
+            "witnessed_until": max(until.values(), default=None),
+            "unwitnessed": self.size - max((mark.place for mark in marks), default=0),
+            "tone": "calm" if calm else "green" if green else "warning",
+        }
+
+    def is_covered(self) -> bool:
+        """Whether the log covers the period: section 7's reasons against both `enforced` and `whole`."""
+        begins = self.changes("log_begins")
+        spans = [(change["backup"], change["restored"]) for change in begins if change["restored"]]
+        spans += [(0, change["at"]) for change in begins if change["cause"] in {"upgrade", "lost"}]
+        spans += [(change["at"], change["at"]) for change in self.changes("records_lost")]
+        broken = any(first < self.before and self.since <= last for first, last in spans)
+        return bool(self.log["headers"] and begins and begins[0]["at"] < self.before and not broken)
+
+    def had_audit_mode(self) -> bool:
+        states = self.changes("audit_mode")
+        ends = [*accumulate((max(state["at"], state["latest"]) for state in states), max), self.before][1:]
+        spans = [
+            (s["at"], end) for s, end in zip(states, ends, strict=True) if s["patterns_a"] or s["others"]
+        ]
+        spans += [(0, state["at"]) for state in states if state["earlier"]]
+        return any(first < self.before and self.since <= last for first, last in spans)
+
+    def has_late_record(self, earlier: Report | None) -> bool:
+        marks = [m[:2] for m in self.marks] + ([(earlier.size, earlier.statement["made"])] if earlier else [])
+        keys = {r.header["key"] for r in self.controls if r.body["claim"] == "log_begins"}
+        first = {leaf: place for place, leaf in reversed(self.ids.items())}
+        signed = [(first[self.ids[place]], h["at"]) for place, h in self.headers.items() if h["key"] in keys]
+        return any(
+            end <= place and at < min(self.before, t - LATE_S) for place, at in signed for end, t in marks
+        )
+
+    def result(self, earlier: Report | None = None, witness: str = "") -> Map:
+        """Make the checks of sections 3 to 9, once, and return the headline."""
+        self.check_logs()
+        if self.log["headers"]:
+            self.check_headers()
+        self.check_rows()
+        pruned = max(
+            (c["before"] or c["pruned"] for claim in CONTROLS for c in self.changes(claim)), default=0
+        )
+        if self.complete:
+            self.check_missing(pruned)
+        coverage, unproved = self.statement["coverage"], sum(not row["bundle"] for row in self.rows)
+        need(not coverage["missing"] and not coverage["missing_count"], "the node misses records")
+        if earlier:
+            earlier.result()
+            self.check_continues(earlier)
+        enforced = self.is_covered() and not self.had_audit_mode()
+        lacking = pruned > self.since or unproved or self.gap or self.has_late_record(earlier)
+        whole = self.is_covered() and not lacking and bool(self.files[f"log/{len(self.trees)}.checkpoint"])
+        result = {"status": 0, "form": self.statement["v"], "totals": self.statement["totals"]}
+        result |= {"rows_unproved": unproved, "continues": True if earlier else None}
+        result |= {"enforced": enforced, "whole": whole, "unchecked": UNCHECKED}
+        result |= self.witnesses({public_key(witness)} if witness else set())
+        return result if enforced and whole else result | {"tone": "warning"}
+
+
+def verify(
+    files: dict[str, bytes], trusted: str, after: dict[str, bytes] | None = None, witness: str = ""
+) -> Map:
+    """The result for a report's files by path, under the roots with the fingerprint `trusted`."""
+    try:
+        report, earlier = Report(files, trusted), Report(after, trusted) if after else None
+        if earlier and report.log.get("after") and report.log["after"]["statement"] != earlier.digest.hex():
+            return {"status": 2, "reason": "the short report names another earlier report"}
+        return report.result(earlier, witness)
+    except Bad as error:
+        return {"status": 1, "reason": str(error)}
+    except (LookupError, ValueError, TypeError, AttributeError) as error:
+        return {"status": 1, "reason": f"malformed: {error!r}"}

@@ -1,0 +1,59 @@
+"""The verifier that was written from docs/spec/report.md alone gives the results of the vectors."""
+
+from __future__ import annotations
+
+import json
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from zipfile import ZipFile
+
+import pytest
+
+HERE = Path(__file__).parent
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(str(HERE))
+    reports: Any = import_module("reader_reports")
+
+VECTORS = HERE.parent / "vectors" / "reports"
+CASES = json.loads((VECTORS / "expected.json").read_bytes())
+
+
+def unzipped(name: str) -> dict[str, bytes]:
+    with ZipFile(VECTORS / name) as archive:
+        return {path: archive.read(path) for path in archive.namelist()}
+
+
+def differs_only_in_page(files: dict[str, bytes], other: dict[str, bytes]) -> bool:
+    statements = [json.loads(report["statement.json"]) for report in (files, other)]
+    pages = {statement["files"].pop("report.html") for statement in statements}
+    return len(pages) == 2 and statements[0] == statements[1]
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case['report']}: {case['about']}")
+def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
+    files, after = unzipped(case["report"]), unzipped(case["after"]) if "after" in case else None
+    result = reports.verify(files, case["fingerprint"], after, case.get("witness", ""))
+    good = (unzipped(other["report"]) for other in CASES if other["result"]["status"] == 0)
+    if case["result"]["status"] == 1 and any(differs_only_in_page(files, other) for other in good):
+        # Section 9 allows a verifier to leave the page unchecked, if it says so.
+        assert result["status"] == 0
+        assert "report.html" in result["unchecked"][0]
+    else:
+        assert {name: result.get(name) for name in case["result"]} == case["result"], result
+        assert not result.get("reason", "").startswith("malformed")
+
+
+@pytest.mark.parametrize(
+    "column", ["outcome", "at", "asset", "member", "purpose", "decision", "answer", "versions", "votes"]
+)
+def test_a_changed_column_does_not_follow_from_the_records(column: str) -> None:
+    case = next(case for case in CASES if case["result"].get("whole"))
+    report = reports.Report(unzipped(case["report"]), case["fingerprint"])
+    report.rows[0][column] += "x"
+    with pytest.raises(reports.Bad, match="does not follow"):
+        report.result()
+
+
+def test_other_roots_are_refused() -> None:
+    assert "fingerprint" in reports.verify(unzipped(CASES[0]["report"]), "0" * 64)["reason"]
