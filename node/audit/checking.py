@@ -47,6 +47,7 @@ from comity.node.audit.verdict import Verdict
 from comity.node.store.history import Stored
 from comity.protocol.errors import VerificationError
 from comity.protocol.identifiers import sha256
+from comity.protocol.state import TAKING_BACK
 
 _QUOTED_MAX: Final = 80
 """Characters of a differing line that an error quotes."""
@@ -96,7 +97,8 @@ def check(folder: Path, roots: Roots, told: Told) -> Checked:
         DecodeError, VerificationError: a file says something else than the records.
     """
     audit = audit_in(folder)
-    checking, tally = _Checking(folder, roots, audit), Tally(audit.question)
+    verdict = derive(folder, audit, roots, rows_in(folder), told) if audit.log else None
+    checking, tally = _Checking(folder, roots, audit, verdict), Tally(audit.question)
     sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
     for _, same in groupby(rows_in(folder), key=lambda row: row.record):
@@ -118,9 +120,6 @@ def check(folder: Path, roots: Roots, told: Told) -> Checked:
         raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, map(json_line, rows_in(folder)))}")
     if tally.totals() != audit.totals:
         raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
-    verdict = checking.result.verdict = (
-        derive(folder, audit, roots, rows_in(folder), told) if audit.log else None
-    )
     if verdict is None or not audit.is_derived:
         checking.result.reworded.add(PAGE)
         return checking.result
@@ -172,11 +171,14 @@ def _difference(path: Path, derived: Iterable[bytes]) -> str:
 class _Checking:
     """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
 
-    def __init__(self, folder: Path, roots: Roots, audit: Audit) -> None:
+    def __init__(self, folder: Path, roots: Roots, audit: Audit, verdict: Verdict | None) -> None:
+        # A row's bundle could leave out a revocation that the log has.
+        timeline = verdict.records.values() if verdict and audit.is_derived else ()
+        self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
         self._folder, self._roots, self.result = (
             folder,
             roots,
-            Checked(audit, verified_bundle(folder, PROOF, roots)),
+            Checked(audit, verified_bundle(folder, PROOF, roots), verdict),
         )
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
@@ -283,8 +285,9 @@ class _Checking:
                 raise wrong(f"{path} is not the text that the bundles hold")
             self.derived_files.add(path)
         self._about = found.by_subject(self._targets)
+        adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))
         self._against = found.by_subject(
-            each for each in self._targets if each.kind.is_adverse(each.header.outcome)
+            {record.id: record for record in (*adverse, *self._taken_back)}.values()
         )
         self._findings = Findings(self._past, self._against)
 

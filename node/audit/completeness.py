@@ -230,6 +230,13 @@ class _Reading:
             held = min((each.at for each in self.marks if each.place > place), default=0)
             yield record.hex(), Arrival(max([asked.get(place, 0), *lacked]), held)
 
+    def _read_rows(self, rows: Iterable[Row], pruned: int) -> None:
+        if unlogged := add_missing_rows(self.verdict, self._folder, self._audit, rows, pruned):
+            # Another node of the organization has its own log.
+            has_other_node = len({certificate.node for certificate in self.keys.own}) > 1
+            notes = self.verdict.remarks if has_other_node else self.verdict.gaps
+            notes.append(f"Own requests that this log lacks, and that are the operator's word: {unlogged}.")
+
     def read_headers(self, rows: Iterable[Row]) -> None:
         """Check the headers of the period. Without a filter, also that the rows leave out no request."""
         verdict, total = self.verdict, self.stated.size
@@ -268,7 +275,7 @@ class _Reading:
             if is_of_timeline(header.kind, header.subject) and record not in verdict.records:
                 self._add(f"The timeline lacks {header.named(record)}.")
         if self._audit.has_all_rows:
-            add_missing_rows(verdict, self._folder, self._audit, rows, prunings.before)
+            self._read_rows(rows, prunings.before)
         if pruned and prunings.before <= self._since < self._before:
             verdict.doubt(f"A pruning has removed {pruned} records, which may be of the period.", "whole")
 

@@ -13,7 +13,7 @@ from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.completeness import add_late, derive
 from comity.node.audit.folder import STATEMENT, digest_of, verified_statement
-from comity.node.audit.log_files import Mark, Stated, headers_of, ids_of, roots_of, scratch
+from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_of, roots_of, scratch
 from comity.node.audit.statement import Audit, audit_in
 from comity.node.audit.tables import rows_in
 from comity.node.audit.verdict import Log, Verdict
@@ -114,7 +114,7 @@ def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: To
     if earlier.audit.made > audit.made:
         raise ConfigError(f"--after {earlier.name} was made after this report: name the later report first")
     named = (audit.log or Stated()).after
-    if named is not None and named.statement != earlier.digest:
+    if named is not None and named != Earlier(earlier.digest, earlier.audit.made):
         raise ConfigError(
             f"--after {earlier.name}: Comity cannot compare these reports. This short report has a proof only for"
             f" another report, made at {date_of(named.made)}. Name that report, or ask for a whole report"

@@ -16,22 +16,30 @@ from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
 from comity.node.audit.verdict import Verdict
 from comity.node.store.history import Heading, with_body
+from comity.protocol.toml_values import date_of
 
 _TABLES: Final = """
 CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE unlogged (id PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE absent (id PRIMARY KEY, intent, at, what);
 CREATE INDEX absent_permits ON absent (intent);
 """
 
 
 def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterable[Row], pruned: int) -> None:
-    """Compare the rows of a report without a filter with its headers, from the time `pruned` on."""
+    """Compare the rows of a report without a filter with its headers, from the time `pruned` on.
+
+    Returns:
+        The number of own requests of the period that have rows, and no leaf.
+    """
     bodies = lines_of(folder / OBSERVATIONS)
     with scratch(_TABLES) as sets:
         search = _Search(sets, audit, rows)
         for _, record, header in headers_of(folder, audit.log or Stated()):
             if header is None or header.member != audit.member:
                 continue
+            if header.kind == "intent":
+                sets.execute("DELETE FROM unlogged WHERE id = ?", (record.hex(),))
             body = next(bodies, b"") if audit.shows_body_of(header) else None
             if header.at < max(audit.question.since, pruned):
                 continue
@@ -41,10 +49,12 @@ def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterabl
                 search.look_up_observation(record, header, body)
         for (what,) in sets.execute("SELECT what FROM absent"):
             verdict.coverage.add(f"No row shows {what}.")
+        (unlogged,) = sets.execute("SELECT count(*) FROM unlogged").fetchone()
     if search.without_version:
         verdict.gaps.append(
             f"Looks, waiting results and deletions that no row shows: {search.without_version}."
         )
+    return int(unlogged)
 
 
 def _shown_by(row: Row) -> Iterator[str]:
@@ -57,9 +67,11 @@ def _shown_by(row: Row) -> Iterator[str]:
 class _Search:
     def __init__(self, sets: sqlite3.Connection, audit: Audit, rows: Iterable[Row]) -> None:
         self._run, self._audit, self.without_version = sets.execute, audit, 0
-        sets.executemany(
-            "INSERT OR IGNORE INTO shown VALUES (?)", ((i,) for row in rows for i in _shown_by(row))
-        )
+        since, before = date_of(audit.question.since), date_of(audit.question.before)
+        for row in rows:
+            sets.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_shown_by(row)))
+            if row.member == audit.member and since <= row.asked_at < before:
+                sets.execute("INSERT OR IGNORE INTO unlogged VALUES (?)", (row.record,))
 
     def _is_shown(self, name: str) -> bool:
         return bool(self._run("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())

@@ -37,7 +37,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (
     f"The page is unchecked: this report has the form of an earlier release. Do not rely on {PAGE}, or on the column"
-    " `text` of the tables. Ask for a new report."
+    " `text` of the tables. It may lack rows of copies and answers. Ask for a new report."
 )
 
 

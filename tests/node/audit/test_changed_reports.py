@@ -136,3 +136,9 @@ def test_an_earlier_form_is_no_escape(reports):
         assert comity("verify", folder, "--require", part, "--json", status=1).json["unmet"] == [part]
     usage = signed_again(report, north, "statement.json", '"claim": "audit"', '"claim": "usage"')
     comity("verify", usage, status=1)
+
+
+def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
+    monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("actuation", "verification"))
+    comity("audit", "--home", reports[0].home.path, "--out", place / "report")
+    assert "differs from its records in: outcome" in comity("verify", place / "report", status=1).errors

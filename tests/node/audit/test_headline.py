@@ -139,3 +139,15 @@ def test_audit_mode_is_signed_again_on_each_day_while_it_lasts(clinic, place, mo
                 follow_audit_mode(core)
             counts.append(len(controls(core.store, "audit_mode")))
     assert counts == [2, 3]
+
+
+def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
+    last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
+    copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {UNSIGN}")
+    copy.run()
+    monkeypatch.setattr("comity.node.audit.coverage.Coverage.add", lambda *_: None)
+    folder, _ = copy.audit()
+    monkeypatch.undo()
+    assert (
+        "Own requests that this log lacks" in comity("verify", folder, "--require", "whole", status=1).output
+    )
