@@ -26,7 +26,7 @@ CREATE INDEX absent_permits ON absent (intent);
 """
 
 
-def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterable[Row], pruned: int) -> None:
+def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterable[Row], pruned: int) -> int:
     """Compare the rows of a report without a filter with its headers, from the time `pruned` on.
 
     Returns:
