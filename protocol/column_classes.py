@@ -106,6 +106,11 @@ def keys_of(name: str) -> frozenset[bytes]:
     return frozenset(key for each in (name, *stems(name)) for key in keys_of_name(each))
 
 
+def exempting_key(asset: str, name: str) -> bytes:
+    """Among the keys of a class in a state of this asset: the column lacks the class, whichever other key it has."""
+    return column_key.__wrapped__(f"\1{asset}\0{name}")
+
+
 def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The classes that obligations withhold from an output."""
     return frozenset(str(each.parameters.get("class")) for each in obligations if each.code == WITHOUT_CLASS)
@@ -117,7 +122,10 @@ def keys_withheld(classed: Iterable[ClassedColumns], obligations: Iterable[Oblig
     return frozenset(key for each in classed if each.column_class in classes for key in each.key_set())
 
 
-def names_without(names: Iterable[str], keys: bytes) -> list[str]:
-    """The names of a table's columns, without those that have one of these keys."""
-    withheld = _split(keys)
-    return [name for name in names if withheld.isdisjoint(keys_of(column_spelled(name)))]
+def names_without(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
+    """The names of a table's columns, without those that have one of these keys and are not exempt."""
+    withheld, kept = _split(keys), {column_key(column_spelled(name)) for name in exempt}
+    spelled = ((name, column_spelled(name)) for name in names)
+    return [
+        name for name, known in spelled if column_key(known) in kept or withheld.isdisjoint(keys_of(known))
+    ]

@@ -137,3 +137,14 @@ def pattern_within(inner: str, outer: str) -> bool:
         if part != "*" and left[index] != part:
             return False
     return len(left) == len(right)
+
+
+def patterns_overlap(one: str, other: str) -> bool:
+    """Whether some asset matches both patterns."""
+    left, right = one.split("/"), other.split("/")
+    for first, second in zip(left, right, strict=False):
+        if "**" in (first, second):
+            return True
+        if first != second and "*" not in (first, second):
+            return False
+    return len(left) == len(right)

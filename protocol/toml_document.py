@@ -228,7 +228,9 @@ class TomlDocument:
         self, key: Key, value: Any, form: Any, wanted: Mapping[str, str], problem: str
     ) -> ConfigError:
         """The error for the innermost part of a value that does not fit."""
-        fields: Mapping[str, Field] = fields_of(form) if isinstance(value, dict) else {}
+        forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
+        tables = filter(None, map(fields_of, forms if isinstance(value, dict) else ()))
+        fields: Mapping[str, Field] = next(tables, {})
         if fields:
             self._require_known(fields, key, cast("dict[str, Any]", value), wanted)
         for name, part, part_form in _parts(value, form):

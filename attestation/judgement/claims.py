@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from comity.protocol.column_classes import column_key, keys_of, keys_withheld
+from comity.protocol.column_classes import column_key, exempting_key, keys_of, keys_withheld
 from comity.protocol.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
 from comity.protocol.outcome import Cause, Extent, Mode, Outcome, indices_of, union
 
@@ -65,15 +65,20 @@ class PermittedClass:
 
     def classes_withholding(self, column: str) -> set[str]:
         """The classes for which the claim withholds a column, also under a name that a join gave it."""
-        classed, keys = self.claim.state.column_classes, keys_of(column)
-        return {each.column_class for each in classed if keys & keys_withheld([each], self.claim.obligations)}
+        keys, exempting = keys_of(column), exempting_key(self.group.asset, column)
+        withheld = (
+            (entry, keys_withheld([entry], self.claim.obligations))
+            for entry in self.claim.state.column_classes
+        )
+        return {entry.column_class for entry, own in withheld if keys & own and exempting not in own}
 
     def columns_beyond(self, columns: Iterable[str]) -> list[str]:
         """Those of some columns that the claim does not allow, ascending."""
         if self.group.columns:
             return sorted(set(columns).difference(self.columns_kept()))
         withheld = self.keys_withheld()
-        return sorted({name for name in columns if column_key(name) in withheld}) if withheld else []
+        matching = {name for name in columns if column_key(name) in withheld} if withheld else set[str]()
+        return sorted(filter(self.classes_withholding, matching))
 
     def columns_withheld(self, find: Find) -> list[str]:
         """The declared columns that the claim withholds, in their order.

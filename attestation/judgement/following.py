@@ -26,6 +26,7 @@ from comity.protocol.column_classes import (
     ClassedColumns,
     classes_withheld,
     column_key,
+    exempting_key,
     key_in_policy,
     keys_of,
     keys_of_name,
@@ -100,8 +101,23 @@ def follow(
     for key, read in made_from.items():
         for label in {label for each in (EVERY, *read) for label in labels[each]}:
             came[label].add(key)
+    # A state may merge the labels of one class. So a name is exempt only if nothing else gives it that class.
+    others = [*stated.items(), *((label, keys) for label, keys in came.items() if label not in own)]
+    for name in exempt_names(governance, group.asset):
+        classes = {label[0] for label, keys in others if not keys.isdisjoint({EVERY, *keys_of(name)})}
+        for label in (label for label in own if label[0] not in classes):
+            came[label].add(exempting_key(group.asset, name))
     _add(came, stated)
     return Followed(classed=came)
+
+
+def exempt_names(governance: Governance, asset: str) -> list[str]:
+    """The columns that an asset's naming leaves out: each policy with a naming has them as plain in it."""
+    if governance.edition < Edition.FIFTH:
+        return []
+    rules = (bundle.rule_for(asset) for bundle in governance.bundles if _keys_named(bundle, asset))
+    plain = [{c.name for c in rule.column_classes if c.column_class == PLAIN} for rule in rules if rule]
+    return sorted(plain[0].intersection(*plain)) if plain else []
 
 
 def _keys(governance: Governance, name: str) -> frozenset[bytes]:
@@ -129,9 +145,15 @@ def _of_declared(
     }
     inherited, added, in_other_case = _by_key(came), _by_key(stated), _by_key(own)
     found: dict[str, tuple[Label, ...]] = {}
+    exempt, of_naming = (
+        set(map(column_key, exempt_names(governance, group.asset))),
+        naming(governance, group.asset),
+    )
     for name in group.columns:
         key, named = column_key(name), _keys(governance, name)
         labels = {label for each in (EVERY, *named, *made_from.get(key, ())) for label in inherited[each]}
+        if key in exempt:
+            labels.difference_update(of_naming)
         if any(name in names for names in listed):
             labels = {label for label in labels if any(name not in names for names in givers[label])}
         else:
@@ -184,6 +206,7 @@ def inherited(
     """
     came: Classed = defaultdict(set)
     seen: set[object] = set()
+    is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
         made = source.actuation.body if isinstance(source, Input) else None
         kind = (source.state.column_classes, made and (made.permit, made.asset, made.content.columns))
@@ -207,10 +230,12 @@ def inherited(
                 # The state of declared columns has judged each by its own name already.
                 is_open = not declared and governance.edition >= Edition.FOURTH
                 renamed = {column_key(name): keys_of(name) for name in names} if is_open else {}
+                exempting = {exempting_key(made.asset, name): column_key(name) for name in names if is_fifth}
                 for keys in classed.values():
+                    exempt = {exempting[key] for key in keys & exempting.keys()}
                     keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
                     keys.update(has if EVERY in keys else ())
-                    keys.intersection_update(has)
+                    keys.intersection_update(has - exempt)
             _add(classed, _matching(governance, named, names, made.asset) if names else named)
             _add(classed, _matching(governance, own or {}, names))
         _add(came, classed)
@@ -223,13 +248,15 @@ def _matching(
     """The keys of those of some columns that a naming matches.
 
     Args:
-        asset: if it is given, a column is left out if all policies that name columns of this asset list it.
+        asset: if it is given, a column is left out if all policies that name columns of this asset list it,
+            or exempt it.
     """
     naming_it = (b for b in governance.bundles if named and asset and _keys_named(b, asset))
     listed = [{each.name for each in rule.columns} for b in naming_it if (rule := b.rule_for(asset))]
     lowered = listed[0].intersection(*listed) if listed else set[str]()
+    exempt = set(map(column_key, exempt_names(governance, asset) if named and asset else ()))
     return {
-        label: {column_key(name) for name in names if name not in lowered and keys & keys_of(name)}
+        label: {column_key(name) for name in names if name not in lowered and keys & keys_of(name)} - exempt
         for label, keys in named.items()
     }
 
@@ -306,18 +333,30 @@ def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Class
 
 
 def labels_of(
-    governance: Governance, entries: Iterable[ClassedColumns], columns: Iterable[str], asset: str = ""
+    governance: Governance,
+    entries: Iterable[ClassedColumns],
+    columns: Iterable[str],
+    asset: str = "",
+    *,
+    of: str = "",
 ) -> dict[str, tuple[Label, ...]]:
-    """The labels that a state gives to each of some columns, and those of the naming of an asset if one is given."""
-    classed = unpacked(governance, entries)
-    _add(classed, naming(governance, asset) if asset else {})
-    labels = _by_key(classed)
-    return {
-        name: tuple(sorted({each for key in (EVERY, *keys_of_name(name)) for each in labels[key]}))
-        if classed
-        else ()
-        for name in columns
-    }
+    """The labels that a state gives to each of some columns, and those of the naming of an asset if one is given.
+
+    Args:
+        of: the asset of the state, if its naming is not wanted. Without any asset, no column is exempt.
+    """
+    stated = _by_key(unpacked(governance, entries))
+    named = _by_key(naming(governance, asset) if asset else defaultdict(set))
+    exempt = set(map(column_key, exempt_names(governance, asset) if asset else ()))
+
+    def labels(name: str) -> set[Label]:
+        keys = (EVERY, *keys_of_name(name))
+        own = {label for key in keys for label in stated[key]}.difference(
+            stated[exempting_key(asset or of, name)]
+        )
+        return own if column_key(name) in exempt else own.union(*(named[key] for key in keys))
+
+    return {name: tuple(sorted(labels(name))) if stated or named else () for name in columns}
 
 
 def _classes_after(

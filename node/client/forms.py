@@ -263,11 +263,13 @@ class PermittedOutput:
     """Whether the policy's entry of the asset has `unbound = true`, so that a large table may go without a digest."""
     copied: list[str] = field(default_factory=list[str], compare=False)
     """The columns of inputs that the output has under another name."""
+    exempt: list[str] = field(default_factory=list[str], compare=False)
+    """The columns that it may have although `withheld_keys` match them."""
 
     def allowed(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
         if self.withheld_keys:
-            return names_without(names, bytes.fromhex(self.withheld_keys))
+            return names_without(names, bytes.fromhex(self.withheld_keys), self.exempt)
         listed = set(self.columns)
         return [name for name in names if name in listed or (self.all_columns and not listed)]
 

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches, pattern_within
+from comity.protocol.identifiers import pattern_matches, pattern_within, patterns_overlap
 
 OBSERVED_FILE: Final = "observed.json"
 BYTES_MAX: Final = 1_048_576
@@ -46,7 +46,7 @@ class Observed:
             rule
             for rule in self.patterns
             if (bare := _bare(rule)) in governed
-            or any(_overlap(bare, each) for each in (governed if "*" in bare else wild))
+            or any(patterns_overlap(bare, each) for each in (governed if "*" in bare else wild))
         )
         others = {each for each in self.patterns if not _ends(each)}.difference(named)
         return () if all(map(_ends, named)) else named, len(others)
@@ -75,7 +75,7 @@ class Observed:
         against = [
             index
             for index, each in enumerate(rules)
-            if _ends(each) != _ends(rule) and _overlap(_bare(each), pattern)
+            if _ends(each) != _ends(rule) and patterns_overlap(_bare(each), pattern)
         ]
         place = against[-1] + 1 if against else 0
         if not any(
@@ -92,7 +92,7 @@ class Observed:
                 each
                 for index, each in enumerate(rules)
                 if not _ends(each)
-                or any(not _ends(other) and _overlap(other, _bare(each)) for other in rules[:index])
+                or any(not _ends(other) and patterns_overlap(other, _bare(each)) for other in rules[:index])
             )
         )
 
@@ -103,17 +103,6 @@ def _ends(rule: str) -> bool:
 
 def _bare(rule: str) -> str:
     return rule.removeprefix(_NOT)
-
-
-def _overlap(one: str, other: str) -> bool:
-    """Whether some asset matches both patterns."""
-    left, right = one.split("/"), other.split("/")
-    for first, second in zip(left, right, strict=False):
-        if "**" in (first, second):
-            return True
-        if first != second and "*" not in (first, second):
-            return False
-    return len(left) == len(right)
 
 
 def read_observed(home: Path) -> Observed:

@@ -6,7 +6,7 @@ key.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -29,6 +29,7 @@ from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.facts.bounds import in_words
+from comity.protocol.column_classes import PLAIN, key_in_policy, keys_of
 from comity.protocol.editions import BOUNDS, Edition, engine_for, excess
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
@@ -127,7 +128,18 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
             )
             said = f"the policy {entry.name} {problem}: {in_words(found)}"
             raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
+        if edition < Edition.FIFTH and (name := next(_exempt_from_a_class(entry.policy), "")):
+            raise ConfigError(
+                f"the policy {entry.name} needs an upgrade, or {name} would keep its class{wider}"
+            )
         require_known_rules(entry.policy.rules, edition, f"the policy {entry.name}")
+
+
+def _exempt_from_a_class(policy: Policy) -> Iterator[str]:
+    for rule in policy.assets:
+        keys = {key_in_policy(column.name) for column in rule.column_classes if column.column_class != PLAIN}
+        plain = (column.name for column in rule.column_classes if column.column_class == PLAIN)
+        yield from (name for name in plain if keys & keys_of(name))
 
 
 def require_known_rules(rules: str, edition: Edition, place: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads the taxonomy and the policies that people write as TOML files, with the rules in a Cedar file.
+"""Reads the taxonomy and the policies that people write as TOML files, with any rules in a Cedar file.
 
 Each becomes the body of a record, with a salt of its own. The epoch names the digest of the record.
 """
@@ -10,10 +10,8 @@ import calendar
 import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import date
-from itertools import product
 from pathlib import Path
-from typing import Annotated, Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -21,9 +19,18 @@ from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.client.governance_forms import DraftForm
+from comity.node.coalition.governance_forms import (
+    WANTED,
+    WANTED_OF_POLICY,
+    ByClass,
+    PolicyFile,
+    RecognitionEntry,
+    TaxonomyFile,
+)
+from comity.node.coalition.rule_lines import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
 from comity.node.coalition.warnings import FileWarning, warnings_among
 from comity.node.home.owner_files import read_file, read_toml
-from comity.protocol.column_classes import PLAIN, WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
+from comity.protocol.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
 from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
@@ -40,27 +47,17 @@ from comity.protocol.governance import (
 )
 from comity.protocol.identifiers import (
     AssetPattern,
-    ClassName,
-    Code,
-    MemberId,
-    PartsPerMillion,
-    Recipient,
-    ShortText,
     has_form,
 )
 from comity.protocol.limits import (
-    COLUMN_CHARS_MAX,
-    MEMBERS_MAX,
-    RECOGNITIONS_MAX,
     ROOTS_BYTES_MAX,
     SALT_BYTES,
     STRING_BYTES_MAX,
-    TERMS_MAX,
 )
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_spelled, pattern_spelled
-from comity.protocol.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text
-from comity.protocol.ways import WAYS, Way, least_harmful_first
+from comity.protocol.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text, parse_toml
+from comity.protocol.ways import least_harmful_first
 
 FILE_BYTES_MAX: Final = 1_048_576
 """A classification of a thousand assets with their columns: as large as a body."""
@@ -155,182 +152,6 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 """
 
 
-_Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
-"""A column's name as the table has it."""
-_ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
-
-
-class ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A class of authority: `[[classes]]` in `taxonomy.toml`.
-
-    Attributes:
-        name: The name that credentials carry, and that rules write as `AuthorityClass::"NAME"`.
-        weight: The weight of an intent of this class, in parts per million.
-        issuers: The members that may issue credentials of this class. By default all may.
-        within: A wider class. Rules that name the wider class apply to this one, too.
-    """
-
-    name: ClassName
-    weight: PartsPerMillion
-    issuers: tuple[MemberId, ...] = ()
-    within: ClassName | None = None
-
-
-class _TaxonomyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    classes: Annotated[tuple[ClassEntry, ...], msgspec.Meta(min_length=1, max_length=256)]
-
-
-class _ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    name: _Column
-    column_class: Code
-
-
-class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Governed assets: `[[assets]]` in `policy.toml`.
-
-    Attributes:
-        pattern: The assets, such as `*/patients` or `clinic.example/exports/**`. The first entry that matches applies.
-        data_class: Their class, which rules write as `DataClass::"NAME"`.
-        rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
-        unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
-            default only their writer may. `true` also lets a `comity.Table` have `digest=False`.
-        columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
-            other column is written. A column that only the definition declares has the empty class.
-        column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are
-            written. `plain` removes names that the entry gets from `[column_classes.DATA_CLASS]`.
-    """
-
-    pattern: str
-    data_class: ClassName
-    rows_by: ShortText = ""
-    unbound: bool | None = None
-    columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
-    column_classes: _ByClass = {}
-
-    def classed(self) -> tuple[ColumnClass, ...]:
-        if isinstance(self.columns, dict):
-            return tuple(ColumnClass(column_spelled(name), kind) for name, kind in self.columns.items())
-        return tuple(ColumnClass(column_spelled(each.name), each.column_class) for each in self.columns)
-
-
-class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A purpose: `[[purposes]]` in `policy.toml`.
-
-    Attributes:
-        name: The name that steps give, and that rules read as `context.purpose`.
-        columns: The columns that the purpose needs. `resource.named` is true for them.
-        ways: The execution modes that serve it: `dry_run`, `sampled`, `isolated`, `staged`. The default is `staged`.
-    """
-
-    name: Code
-    columns: tuple[_Column, ...] = ()
-    ways: tuple[Way, ...] = ()
-
-
-class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Data that partners may get copies of: `[[releases]]` in `policy.toml`.
-
-    Attributes:
-        data_class: The class of the data, with the classes within it.
-        recipients: The members that may get copies, or `["*"]` for all.
-        approvals: The classes of authority that have to approve first.
-        each_version: Whether people of the writer's organization approve each version before it is copied. It needs
-            `approvals`, and the data have to be in Comity's store of files.
-    """
-
-    data_class: ClassName
-    recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
-    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
-    each_version: bool = False
-
-
-class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A coalition whose quorum may vouch for data: `[[recognises]]` in `policy.toml`.
-
-    Attributes:
-        roots: The path of its roots file, relative to this file. `comity coalition roots` writes it.
-        classes: Your name for each of its data classes and column classes, as in `{ regional = "shared" }`. Data with
-            another class are refused.
-        tier: The highest trust tier that rules see for its data in the carrier's step. The default is 0. Later steps
-            see the tier of the carrier's step, as with any input.
-        until: The day on which the recognition ends, at 00:00 UTC. By default it lasts until you remove the entry.
-    """
-
-    roots: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
-    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(min_length=1, max_length=1_024)]
-    tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
-    until: date | None = None
-
-
-class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A policy: the top level of `policy.toml`.
-
-    Attributes:
-        rules: The path of the Cedar file, relative to this file.
-        name: The name of the policy. The default is `main`.
-        assets: The governed assets, as `[[assets]]`.
-        column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
-            `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
-        purposes: The purposes of steps, as `[[purposes]]`.
-        observers: The members whose failed checks count against assets of others.
-        weight_min: The weight that an intent must reach, in parts per million.
-        observation_weight: The weight that is added for each other member that found the intent or its inputs good.
-        sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
-        releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
-        sealed: The data classes whose versions are encrypted, with the classes within them.
-        recognises: The coalitions whose vouchers count, as `[[recognises]]`.
-    """
-
-    rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
-    name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "main"
-    assets: tuple[AssetEntry, ...] = ()
-    column_classes: dict[ClassName, _ByClass] = {}
-    purposes: tuple[PurposeEntry, ...] = ()
-    observers: tuple[MemberId, ...] = ()
-    weight_min: PartsPerMillion = 0
-    observation_weight: PartsPerMillion = 0
-    sentences: dict[str, ShortText] = {}
-    releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
-    sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
-    recognises: Annotated[tuple[RecognitionEntry, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
-
-
-_WANTED: Final = {
-    "approvals": "a list of at most 32 classes of authority",
-    "assets": "a list of tables, each begun with [[assets]]",
-    "classes": "1 to 256 tables, each begun with [[classes]]",
-    "column_class": "a name of lower-case letters, digits and underscores, e.g. quasi_identifier",
-    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes.DATA_CLASS]',
-    "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
-    "data_class": "a class in lower case, e.g. health/released",
-    "each_version": "true or false",
-    "issuers": "a list of members' domains",
-    "name": "a name in lower case; of a purpose with letters, digits and underscores",
-    "observers": "a list of members' domains",
-    "pattern": "an asset id, or a pattern such as */released or clinic-north.example/**; a star is a whole part",
-    "purposes": "a list of tables, each begun with [[purposes]]",
-    "recipients": 'a list of members, such as clinic-north.example, or ["*"] for every member',
-    "releases": "a list of at most 256 tables, each begun with [[releases]]",
-    "sealed": 'a list of data classes such as ["health"], above the first line in square brackets',
-    "sentences": "a sentence of at most 255 characters for each rule, by its @id",
-    "rows_by": "the name of a column, of at most 255 characters",
-    "rules": "the path of a Cedar file, relative to this file",
-    "unbound": "true or false",
-    "ways": f"a list of {', '.join(WAYS)}",
-    "weight": "parts per million: an integer from 0 to 1000000",
-    "observation_weight": "parts per million: an integer from 0 to 1000000",
-    "weight_min": "parts per million: an integer from 0 to 1000000",
-    "within": "the name of a wider class",
-}
-_WANTED_OF_POLICY: Final = {
-    "classes": 'a table from the other coalition\'s classes to yours, such as { regional = "shared" }',
-    "recognises": f"a list of at most {RECOGNITIONS_MAX} tables, each begun with [[recognises]]",
-    "roots": "the path of a roots file, relative to this file",
-    "tier": "a trust tier from 0 to 3",
-    "until": "a day without quotes, such as 2028-01-01",
-}
-
-
 @dataclass(frozen=True, slots=True)
 class NamedPolicy:
     """A policy and the name under which its record is published."""
@@ -344,6 +165,7 @@ class PolicySource(NamedPolicy):
     """A policy as it was read: its body has a fresh salt, and `rules_path` is its Cedar file."""
 
     rules_path: Path
+    lines: Lines
 
     def problems(
         self, taxonomy: Taxonomy | None = None, epoch: Epoch | None = None, others: Iterable[Policy] = ()
@@ -354,7 +176,8 @@ class PolicySource(NamedPolicy):
             taxonomy, epoch: the taxonomy and the epoch of the policy, if they are known.
             others: the other policies of that epoch.
         """
-        return lint(self.policy.rules, PolicyNames.of(self.policy, taxonomy, epoch, others))
+        problems = lint(self.policy.rules, PolicyNames.of(self.policy, taxonomy, epoch, others))
+        return tuple(problem for problem in problems if self.lines.is_in_cedar(problem))
 
     def require_sound(self) -> None:
         """Check that the rules compile.
@@ -390,13 +213,15 @@ def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftForm:
     Raises:
         ConfigError: as `read_policies` and `read_taxonomy`.
     """
+    return draft_of(read_policies(policies), read_taxonomy(taxonomy) if taxonomy is not None else None)
 
+
+def draft_of(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | None) -> DraftForm:
     def sent(body: Form) -> str:
         return base64.b64encode(encode(body)).decode()
 
     return DraftForm(
-        [sent(source.policy) for source in read_policies(policies)],
-        sent(read_taxonomy(taxonomy)) if taxonomy is not None else "",
+        [sent(named.policy) for named in policies], sent(taxonomy) if taxonomy is not None else ""
     )
 
 
@@ -412,15 +237,17 @@ def warnings_of(
     return found
 
 
-def read_taxonomy(path: Path) -> Taxonomy:
-    """Read a taxonomy.
+def read_taxonomy(path: Path | None) -> Taxonomy:
+    """Read a taxonomy. Without a path, it is that of the template.
 
     Raises:
         ConfigError: naming file, line and key, and what is allowed.
     """
-    document = read_toml(path, FILE_BYTES_MAX)
+    document = (
+        read_toml(path, FILE_BYTES_MAX) if path else parse_toml(TAXONOMY_TEMPLATE, FILE_BYTES_MAX, "taxonomy")
+    )
     document.require_kind(TAXONOMY)
-    read = document.convert(_TaxonomyFile, _WANTED)
+    read = document.convert(TaxonomyFile, WANTED)
     names = [entry.name for entry in read.classes]
     for index, entry in enumerate(read.classes):
         if names.index(entry.name) != index:
@@ -447,9 +274,29 @@ def read_policy(path: Path) -> PolicySource:
         raise ConfigError(f"{path} has only rules: name the policy file (TOML) that names these rules")
     document = read_toml(path, FILE_BYTES_MAX)
     document.require_kind(POLICY)
-    read = document.convert(PolicyFile, _WANTED | _WANTED_OF_POLICY)
-    rules_path = path.parent / read.rules
-    rules = read_rules(rules_path)
+    read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
+    assets = tuple(
+        AssetRule(
+            pattern=_pattern(document, position, e.pattern),
+            data_class=e.data_class,
+            columns=e.classed(),
+            rows_by=e.rows_by,
+            unbound=e.unbound is True,
+            bound=e.unbound is False,
+            column_classes=_column_classes(document, position, read),
+        )
+        for position, e in enumerate(read.assets)
+    )
+    if not read.rules and path.with_suffix(".cedar").exists():
+        name = path.with_suffix(".cedar").name
+        raise document.error(
+            ("rules",), f'missing, so {name} would not count: write rules = "{name}", or remove it'
+        )
+    rules_path = path.parent / read.rules if read.rules else path
+    written = read_rules(rules_path) if read.rules else standard_rules(assets)
+    lines = compile_lines(document, read.assets, assets, written)
+    rules = written + lines.rules
+    standard = {rule: text for rule, text in STANDARD_SENTENCES.items() if not read.rules and rule in written}
     for rule in read.sentences:
         if f'@id("{rule}")' not in rules:
             raise document.error(("sentences", rule), f"{rules_path} has no rule with this @id")
@@ -461,18 +308,7 @@ def read_policy(path: Path) -> PolicySource:
         salt=secrets.token_bytes(SALT_BYTES),
         language="cedar-4",
         rules=rules,
-        assets=tuple(
-            AssetRule(
-                pattern=_pattern(document, position, e.pattern),
-                data_class=e.data_class,
-                columns=e.classed(),
-                rows_by=e.rows_by,
-                unbound=e.unbound is True,
-                bound=e.unbound is False,
-                column_classes=_column_classes(document, position, read),
-            )
-            for position, e in enumerate(read.assets)
-        ),
+        assets=lines.assets,
         purposes=tuple(
             Purpose(
                 name=e.name, columns=tuple(map(column_spelled, e.columns)), ways=least_harmful_first(e.ways)
@@ -482,7 +318,7 @@ def read_policy(path: Path) -> PolicySource:
         observers=tuple(sorted(set(read.observers))),
         weight_min=read.weight_min,
         observation_weight=read.observation_weight,
-        sentences=dict(sorted(read.sentences.items())),
+        sentences=dict(sorted((standard | lines.sentences | read.sentences).items())),
         releases=tuple(
             Release(
                 data_class=e.data_class,
@@ -497,7 +333,8 @@ def read_policy(path: Path) -> PolicySource:
         recognises=_recognitions(document, path.parent, read.recognises),
         critical=tuple(name for name in ("recognises", "sealed") if getattr(read, name)),
     )
-    return PolicySource(read.name, policy, rules_path)
+    lines.check(policy)
+    return PolicySource(read.name, policy, rules_path, lines)
 
 
 def _recognitions(
@@ -536,7 +373,7 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
     """
     entry = read.assets[position]
     own = ("assets", position, "column_classes")
-    tables: list[tuple[tuple[str | int, ...], _ByClass]] = [
+    tables: list[tuple[tuple[str | int, ...], ByClass]] = [
         (("column_classes", name), table)
         for name, table in read.column_classes.items()
         if f"{entry.data_class}/".startswith(f"{name}/")
@@ -555,11 +392,7 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
                 raise document.error((*place, given), f"{PLAIN} belongs into the column_classes of an entry")
             if name not in plain:
                 found[ColumnClass(column_spelled(name), given)] = None
-    for name, column in product(plain, found):
-        if not name.startswith(WILDCARD) and key_in_policy(column.name) in keys_of(column_spelled(name)):
-            said = f"{name!r:.80} is still {column.column_class}, because it matches {column.name!r}: write that here"
-            raise document.error((*own, PLAIN), said)
-    # No step takes a column with such a name for a copy.
+    # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
     exempt = (ColumnClass(column_spelled(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
     return (*found, *dict.fromkeys(exempt))
 
@@ -575,7 +408,7 @@ def _pattern(document: TomlDocument, position: int, text: str) -> str:
         return pattern
     # It may be the path of an asset, without a member.
     hint = f"; did you mean */{text}?" if has_form(f"*/{pattern}", AssetPattern) else ""
-    raise document.error(("assets", position, "pattern"), f"{text!r:.80} is not {_WANTED['pattern']}{hint}")
+    raise document.error(("assets", position, "pattern"), f"{text!r:.80} is not {WANTED['pattern']}{hint}")
 
 
 def read_rules(path: Path) -> str:

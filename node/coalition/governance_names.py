@@ -58,7 +58,9 @@ def name_warnings(
     """
     warnings: list[FileWarning] = []
     names = [member.id for member in members or ()]
-    bodies = [read_policy(path).policy for path in policies]
+    sources = [read_policy(path) for path in policies]
+    bodies = [source.policy for source in sources]
+    warnings += (doubt for source in sources for doubt in source.lines.warnings)
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
         others = [each for each in bodies if each is not body]

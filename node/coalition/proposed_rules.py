@@ -21,6 +21,7 @@ from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
+from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.node.home.owner_files import PUBLIC, translated, write_file
 from comity.protocol.column_classes import WILDCARD, key_in_policy, keys_of
 from comity.protocol.errors import ConfigError
@@ -51,7 +52,7 @@ _WILDCARD_KEYS: Final = frozenset(map(key_in_policy, _WILDCARDS))
 
 _POLICY: Final = """\
 # The assets of this project, and the classes of their data. `comity init` proposed this file: read it, and correct it.
-# docs/policies.md of Comity explains it. To check the files: comity policy lint policy.toml
+# docs/policies.md of Comity explains it. After an edit, run: comity policy publish
 name = "main"
 rules = "policy.cedar"
 
@@ -70,20 +71,7 @@ personal = [
 """
 _ENTRIES: Final = """\
 # The first entry whose pattern matches an asset applies to it. `internal` data stay in the organization, and `outgoing`
-# data leave it.
-"""
-_BASE: Final = """\
-// Rules of the policy in policy.toml. If no permit applies, everything is refused.
-@id("base") permit(principal, action == Action::"materialize", resource is Asset);
-@id("base-columns") permit(principal, action == Action::"include", resource is Column);
-
-// Drop personal columns from assets that leave the organization. policy.toml says which columns and assets these are.
-// docs/rules.md of Comity has more rules. docs/masking.md says how to mask a column instead.
-"""
-_PERSONAL: Final = """\
-@id("personal-stays") @mode("restrict") @reason("personal_column")
-forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
-when { resource.column_class == "personal" };
+# data leave it. One more line changes a column, such as mask = { email = "hidden" } or drop = ["notes"].
 """
 _EFFECT: Final = """
 // A message or a payment cannot be undone, so somebody has to approve the step first.
@@ -277,7 +265,7 @@ def proposed_files(
     proposals = _followed([Proposal.of(table, usual) for table in tables])
     notable = [each for each in proposals if each.personal or each.leaves or each.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
-    rules = [_BASE, _PERSONAL]
+    rules = [BASE_RULES, PERSONAL_RULE]
     if any(table.external_effect for table in tables):
         rules.append(_EFFECT)
         sentences.append('irreversible = "Somebody has to approve a step that cannot be undone."')
@@ -291,7 +279,11 @@ def shared_files(patterns: Iterable[str], purpose: str) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
     entries = (f'[[assets]]\npattern = {quote(each)}\ndata_class = "outgoing"\n' for each in patterns)
     policy = [_POLICY.replace('"operations"', quote(purpose)), _NAMES, *entries]
-    return {TAXONOMY_FILE: TAXONOMY_TEMPLATE, RULES_FILE: _BASE + _PERSONAL, POLICY_FILE: "\n".join(policy)}
+    return {
+        TAXONOMY_FILE: TAXONOMY_TEMPLATE,
+        RULES_FILE: BASE_RULES + PERSONAL_RULE,
+        POLICY_FILE: "\n".join(policy),
+    }
 
 
 def _entries(notable: Sequence[Proposal], made: Collection[str], read: Collection[str]) -> list[str]:
@@ -343,7 +335,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     ruled = not restricted or (
         "personal" in names_in_rules(policy.rules, "column class") and (not classes or "outgoing" in classes)
     )
-    return "\n".join(entries), "" if ruled else _PERSONAL
+    return "\n".join(entries), "" if ruled else PERSONAL_RULE
 
 
 def _serves(entry: AssetRule, proposal: Proposal | None) -> bool:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import causes_in, mode_without_claim, outcomes_on, permitted_classes
+from comity.attestation.judgement.following import exempt_names
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import Pursuit
@@ -213,6 +214,8 @@ def claimed_outputs(
         obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
         copied = [column_as_written(name) for note in group.column_notes for name in note.copy_of]
+        plain = exempt_names(governance, group.asset) if governance is not None and keys else []
+        exempt = [column_as_written(name) for name in plain if not permitted.classes_withholding(name)]
         bundles = governance.bundles if governance is not None else ()
         said = {rule.reads_unbound() for each in bundles if (rule := each.rule_for(group.asset)) is not None}
         outputs.extend(
@@ -224,6 +227,7 @@ def claimed_outputs(
                 all_columns=len(columns) == len(group.columns) and not keys,
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
+                exempt=exempt,
                 classed=classed,
                 copied=copied,
                 unbound=True in said and False not in said,

@@ -382,8 +382,7 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
         return
     if all(msgspec.structs.replace(edited, salt=policy.salt) != policy for policy in held.values()):
         said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
-        publish = f"comity policy publish {path} --out next.toml --force"
-        yield warning("policies", said, f"{publish} && comity coalition join next.toml")
+        yield warning("policies", said, "comity policy publish")
 
 
 def observation(examined: Examination) -> Iterator[DoctorFinding]:

@@ -33,7 +33,9 @@ def column_origins(
     labels = _given(governance, group, column)
     if not group.columns or column in output.columns_kept():
         names = [column] if group.columns else [column, *stems(column)]
-        labels.update(*labels_of(governance, output.claim.state.column_classes, names).values())
+        labels.update(
+            *labels_of(governance, output.claim.state.column_classes, names, of=group.asset).values()
+        )
     elif column in group.columns and not _is_listed(governance, group.asset, column):
         # The state of an output leaves out the declared columns that were dropped.
         labels |= _of_inputs(core, governance, permitted_classes(intent, permit.claims), output, column)

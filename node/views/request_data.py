@@ -83,7 +83,7 @@ def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Seque
     for core, each in permits:
         found += each.columns_withheld(core.holdings.get)
         if keys := each.keys_withheld():
-            found += (name for name in known if keys & keys_of(name))
+            found += (name for name in known if keys & keys_of(name) and each.classes_withholding(name))
     return list(dict.fromkeys(found))
 
 

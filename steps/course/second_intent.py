@@ -91,6 +91,8 @@ def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
         return True
     if not keys_in(before.withheld_keys) <= keys_in(output.withheld_keys):
         return True
+    if before.allowed(output.exempt) != output.exempt:
+        return True
     return not _demands(before) <= _demands(output)
 
 

@@ -13,7 +13,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.sql.columns import ALL_COLUMNS, SqlSources
 from comity.node.client.sql.sources import sql_sources
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of_name
+from comity.protocol.column_classes import KEY_BYTES, column_key, exempting_key, keys_of_name
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.engines.port import Engine
@@ -92,7 +92,10 @@ def followed(
         lost = [
             (made <= withheld, given, min(classed))
             for given, read, made in classes
-            if read and made.isdisjoint(_all_keys(name))
+            if read
+            and made.isdisjoint(
+                {*_all_keys(name), exempting_key(permitted.asset, column_spelled(name)).hex()}
+            )
             if (classed := [each for each in sources if each == ALL_COLUMNS or _all_keys(each) & read])
         ]
         is_withheld, given, source = max(lost, default=(False, "", ""))
@@ -104,7 +107,8 @@ def followed(
             raise unwritable(
                 "columns_undeclared", f"{said} the run, so the record would lose the class. {cure(given)}"
             )
-    return replace(permitted, withheld_keys="".join(sorted(withheld | more)))
+    exempt = [name for name in permitted.exempt if key_of(name) not in more]
+    return replace(permitted, withheld_keys="".join(sorted(withheld | more)), exempt=exempt)
 
 
 def key_of(name: str) -> str:

@@ -77,12 +77,11 @@ def new(
     name: Annotated[str, option("NAME", "A name for people. It does not identify the coalition.")],
     card: CardsOption,
     taxonomy: Annotated[
-        Path,
+        Path | None,
         option(
-            "FILE",
-            "The taxonomy file (TOML), with the classes of authority. `comity policy template` writes one.",
+            "FILE", "The taxonomy file (TOML), with the classes of authority. Default: that of the template."
         ),
-    ],
+    ] = None,
     policy: PolicyFiles = None,
     publisher: Annotated[
         list[str] | None,

@@ -178,8 +178,7 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     )
     say_proposals(out, made)
     out.print("An edit of the rules counts only after you publish it:")
-    out.print(f"  comity policy publish {word(made['policy'])} --out next.toml --force")
-    out.print("  comity coalition join next.toml")
+    out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print("Next, say where the node is. Dagster needs this, too:")
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")

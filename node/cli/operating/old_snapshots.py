@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.terminal.last_step import newest_lineage, same_step
 from comity.node.cli.terminal.options import Here
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
-from comity.node.client import InputForm, NodeClient, NotFoundError, PermittedOutput, TermForm
+from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.messages.sentences import with_columns_as_written
 from comity.node.signing.asking import StepWords, step_form
@@ -43,7 +44,7 @@ def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool)
     def opened() -> History:
         return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
 
-    versions = _newest_lineage(at.hand().reader(), asset)
+    versions = newest_lineage(at.hand().reader(), asset)
     permits = _permits(at, asset, versions)
     with _library_errors(name), work("reading the table", as_json=at.as_json):
         history = opened()
@@ -94,18 +95,6 @@ def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool)
         raise typer.Exit(NEGATIVE)
 
 
-def _newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:
-    """The version that was made last, of any partition, and then its ancestors."""
-    try:
-        answer: Any = client.lineage(asset)
-    except NotFoundError:
-        return []
-    if "partitions" in answer:
-        newest = max(answer["partitions"], key=itemgetter("made_at"))
-        answer = client.lineage(asset, newest["partition"])
-    return list(answer["actuations"])
-
-
 def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]) -> list[str]:
     """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
     partition = versions[0]["partition"] if versions else ""
@@ -135,13 +124,7 @@ def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[Permitte
     form = step_form(None, StepWords((asset,)))
     if versions:
         newest = versions[0]
-        inputs = [
-            InputForm(read["asset"], read["partition"])
-            for read in versions
-            if read["actuation"] in newest["inputs"]
-        ]
-        purpose = newest["governance"]["purpose"] if "governance" in newest else ""
-        form = step_form(None, StepWords((asset,), newest["partition"], purpose=purpose))
+        form = same_step(asset, versions)
         # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
         outputs = [replace(output, keeps_rows=True) for output in form.outputs]
         copies = [
@@ -149,7 +132,7 @@ def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[Permitte
             for intent in at.hand().reader().why(newest["actuation"])["intents"]
             for copy in intent["column_copies"]
         ]
-        form = replace(form, inputs=inputs, outputs=outputs, column_copies=copies)
+        form = replace(form, outputs=outputs, column_copies=copies)
     answer = at.hand().bridge().explain(form)
     permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
     for version in versions[:1]:

@@ -54,6 +54,8 @@ def propose_rules(
     if ruled and tables:
         source = read_policy(folder / POLICY_FILE)
         texts = additions(source.policy, tables)
+        # A policy without a Cedar file gets the rule by itself.
+        texts = texts if source.rules_path.suffix != ".toml" else (texts[0], "")
         lacking = {
             str(path): text
             for path, text in zip((folder / POLICY_FILE, source.rules_path), texts, strict=True)
@@ -110,7 +112,7 @@ def say_proposals(out: Console, made: dict[str, Any]) -> None:
             out.print(line)
     if made["additions"]:
         out.print("If your node runs with these rules, bring the change into force:")
-        out.print(f"  comity policy publish {word(str(made['policy']))}")
+        out.print(f"  comity policy publish --policy {word(str(made['policy']))}")
     if not made["ruled"]:
         _say_effects(out, made)
 

@@ -12,10 +12,10 @@ import typer
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
 from comity.node.cli.rules.observe import say_left_open
+from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import (
-    DraftFileOption,
     DraftTaxonomyOption,
     ForceOption,
     Here,
@@ -33,16 +33,13 @@ from comity.node.cli.terminal.words import counted
 from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
     from comity.attestation.policy.guard import LintProblem
     from comity.attestation.policy.obligation_lint import Obliged
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
-    from comity.node.client.governance_forms import DraftForm
     from comity.node.coalition.warnings import FileWarning
-    from comity.node.signing.hand import Hand
     from comity.protocol.governance import Policy
 
 MembersOption = Annotated[
@@ -159,17 +156,19 @@ def lint_policy(
         if dbt is not None:
             raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with dbt")
         rules_path, rules, known, names = file, read_rules(file), PolicyNames(), []
+        problems = lint(rules, known)
     else:
         source = read_policy(file)
         rules_path, rules = source.rules_path, source.policy.rules
         known = PolicyNames.of(source.policy, published)
         names = name_warnings([file], taxonomy_file, members)
-        names += misspelt_assets([file], _known_assets(at))
+        names += misspelt_assets([file], known_assets(at))
         left_open += in_policy(source.policy)
         if dbt is not None:
             differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
             names, left_open = names + differences, left_open + more
-    problems, obligations = lint(rules, known), _obligations(rules, known)
+        problems = source.problems(published)
+    obligations = _obligations(rules, known)
     errors = [problem for problem in problems if problem.severity == "error"]
     value: dict[str, Any] = {
         "file": str(rules_path),
@@ -199,24 +198,6 @@ def _say_linted(
     out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
     if has_entries:
         _say_compared(out, value["members"], value["dbt"])
-
-
-def _known_assets(at: Here) -> set[str]:
-    """The assets that the node has been asked for lately or has observed; none if no node answers."""
-    from comity.node.client import NodeError
-    from comity.node.client.selections import LIMIT_MAX, Selection
-
-    try:
-        client = at.hand().reader()
-        asked = client.listed("intents", Selection(limit=LIMIT_MAX)).rows
-        seen = client.observations()
-    except (NodeError, ConfigError):
-        return set()
-    return {
-        *(each["asset"] for row in asked for each in row["assets"]),
-        *(each["asset"] for each in seen["observations"]),
-        *seen["ungoverned"],
-    }
 
 
 def _obligations(rules: str, names: PolicyNames) -> list[dict[str, Any]]:
@@ -345,26 +326,39 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
 @command(
     app,
     "publish",
+    "comity policy publish",
+    "comity policy publish --coalition study --policy study.toml",
     "comity policy publish site/policy.toml --home HOME --out next.toml",
-    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
-    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
 )
 def publish(
     at: Signer,
     files: Annotated[
-        list[Path], argument("POLICY...", "All policy files (TOML). A policy that you leave out is dropped.")
-    ],
+        list[Path] | None,
+        argument(
+            "POLICY...",
+            "Only write a draft, with all these policy files. A policy that you leave out is dropped.",
+        ),
+    ] = None,
+    policy: Annotated[
+        list[Path] | None,
+        option("FILE", "A policy file to publish instead of the project's. May be repeated."),
+    ] = None,
+    yes: Annotated[bool, flag("--yes", "Do not ask, even if an asset loses a protection.")] = False,
     taxonomy_file: Annotated[Path | None, option("FILE", "A new taxonomy file.", "--taxonomy")] = None,
     card: MembersOption = None,
-    out: DraftFileOption = Path("next.toml"),
+    out: Annotated[
+        Path | None, option("FILE", "The file for the draft. Default: next.toml.", "--out")
+    ] = None,
     force: ForceOption = False,
 ) -> None:
-    """Draft the next configuration version (epoch), with these policies instead of those in force.
+    """Check the project's rules, show what changes, and put them in force.
 
-    In a coalition of one, `comity coalition join` puts the draft in force. With partners, all members sign it first,
-    or a quorum if there are ballots: `comity coalition propose` asks them. The command prints the changes, and the
-    warnings of `comity policy lint`. If the node runs, the command also names this organization's assets that hold
-    columns which the new policies withhold.
+    The command reads comity/policy.toml, and publishes it in your organization's own coalition. Other policies stay.
+    It refuses a class that nothing else names, and asks before an asset loses a protection. With --coalition NAME it
+    reads comity/NAME/policy.toml if that exists, and sends a proposal to the partners.
+
+    With policy files as arguments it only drafts the next configuration version (epoch), into a file.
+    `comity coalition join` puts that draft in force, after any partners have signed it.
     """
     from comity.node.cli.membership.consequences import newly_shared
     from comity.node.coalition.cards import read_card
@@ -378,6 +372,18 @@ def publish(
     from comity.node.signing.hand import now
     from comity.node.signing.known_names import known_members
 
+    if not files:
+        from comity.node.cli.rules.policy_publishing import publish_project
+
+        if card or force or out is not None:
+            raise ConfigError(
+                "--out, --force and --card are for a draft in a file: name all policy files, too"
+            )
+        publish_project(at, policy or [], taxonomy_file, yes=yes)
+        return
+    if policy:
+        raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
+    out = out or Path("next.toml")
     require_free(out, force=force)
     hand = at.hand()
     sources, held = read_policies(files), hand.coalition()
@@ -391,7 +397,7 @@ def publish(
         raise ConfigError(f"nothing was drafted, because nothing would change: {same}")
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or ())),
-        *misspelt_assets(files, _known_assets(at)),
+        *misspelt_assets(files, known_assets(at)),
         *newly_shared(hand, file),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
     ]
@@ -405,52 +411,15 @@ def publish(
         "complete": standing["complete"],
         "changes": changes,
         "warnings": warnings,
-        "outdated": _outdated(hand, draft_form(files, taxonomy_file)),
+        "outdated": outdated_by(hand, draft_form(files, taxonomy_file)),
     }
     write_coalition(out, file, replace=force)
 
     def say(console: Console) -> None:
         say_warnings(console, warnings)
         say_changes(console, changes, number - 1)
-        _say_outdated(console, value["outdated"], number)
+        say_outdated(console, value["outdated"], number)
         console.print(f"Drafted epoch {number} with {', '.join(value['policies'])} in {out}.")
         say_next(console, hand, standing | {"file": str(out)})
 
     show(value, at.as_json, say)
-
-
-def _outdated(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
-    """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
-    from comity.node.client import NodeError
-    from comity.node.client.governance_forms import DecisionTrialForm
-
-    # No decision is that new, so none is judged again.
-    form = DecisionTrialForm(draft, since=INT_MAX)
-    try:
-        return [asdict(each) for each in hand.reader().try_decisions(form).outdated]
-    except (NodeError, ConfigError):
-        return None
-
-
-def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int) -> None:
-    """Print what to do about assets that exist when the next epoch is in force."""
-    if outdated is None:
-        out.print(
-            "The node does not answer, so nobody looked for assets with columns that this draft withholds."
-        )
-        return
-    for each in outdated:
-        if each["columns"]:
-            out.print(
-                f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
-            )
-            out.print(
-                f"  Materialize it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
-            )
-        if each["members"]:
-            out.print(
-                f"{each['asset']} was copied for {', '.join(each['members'])}, and this draft does not allow that."
-            )
-            out.print(f"  Remove the copy when epoch {epoch} is in force.")
-    if outdated:
-        out.print("`comity node doctor` then lists the remaining tasks.")

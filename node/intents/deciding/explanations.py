@@ -330,7 +330,7 @@ def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput
         for index, each in enumerate(classes)
         if each.outcome.mode.rank >= Mode.RESTRICT.rank
     ]
-    return claimed_outputs(case.intent.body, claims)
+    return claimed_outputs(case.intent.body, claims, case.governance)
 
 
 def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Reach:

@@ -220,6 +220,9 @@ def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
         all_columns=is_all,
         obligations=distinct(term for each in some for term in each.obligations),
         withheld_keys="" if columns else "".join(sorted(keys)),
+        exempt=[
+            name for output in some for name in output.exempt if all(other.allowed([name]) for other in some)
+        ],
         classed=distinct(keys for each in some for keys in each.classed),
         ended={name: given for each in some for name, given in each.ended.items()},
         copied=[name for output in some for name in output.copied],

@@ -147,7 +147,7 @@ def _with_older_rows(
     }
     found = {form.name: form for form in forms}
     for entries, columns in older:
-        for name, labels in labels_of(governance, entries, columns).items():
+        for name, labels in labels_of(governance, entries, columns, of=group.asset).items():
             form = found.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
             found[form.name] = replace(form, classes=[*form.classes, *(each for each, _ in labels)])
     return list(found.values())

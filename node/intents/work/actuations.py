@@ -484,8 +484,10 @@ def _require_classes_kept(
     rules = filter(None, (bundle.rule_for(body.asset) for bundle in governance.bundles))
     listed = {column_key(column.name) for rule in rules for column in rule.columns}
     names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
-    now = labels_of(governance, permitted.claim.state.column_classes, names)
-    for name, labels in labels_of(governance, before.header.governance.column_classes, names).items():
+    now = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
+    for name, labels in labels_of(
+        governance, before.header.governance.column_classes, names, of=body.asset
+    ).items():
         for lost in sorted({given for given, _ in labels} - {given for given, _ in now[name]}):
             text = f"the store keeps older values of the class {lost} in {column_as_written(name)!r}"
             hint = (

@@ -1,0 +1,71 @@
+"""Asks the running node which assets it knows, and what a draft of policies would do to them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.output import Console
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import INT_MAX
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_forms import DraftForm
+    from comity.node.signing.hand import Hand
+
+
+def known_assets(at: Here) -> set[str]:
+    """The assets that the node has been asked for lately or has observed; none if no node answers."""
+    from comity.node.client import NodeError
+    from comity.node.client.selections import LIMIT_MAX, Selection
+
+    try:
+        client = at.hand().reader()
+        asked = client.listed("intents", Selection(limit=LIMIT_MAX)).rows
+        seen = client.observations()
+    except (NodeError, ConfigError):
+        return set()
+    return {
+        *(each["asset"] for row in asked for each in row["assets"]),
+        *(each["asset"] for each in seen["observations"]),
+        *seen["ungoverned"],
+    }
+
+
+def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
+    """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
+    from comity.node.client import NodeError
+    from comity.node.client.governance_forms import DecisionTrialForm
+
+    # No decision is that new, so none is judged again.
+    form = DecisionTrialForm(draft, since=INT_MAX)
+    try:
+        return [asdict(each) for each in hand.reader().try_decisions(form).outdated]
+    except (NodeError, ConfigError):
+        return None
+
+
+def say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int) -> None:
+    """Print what to do about assets that exist when the next epoch is in force."""
+    if outdated is None:
+        out.print(
+            "The node does not answer, so nobody looked for assets with columns that this draft withholds."
+        )
+        return
+    for each in outdated:
+        if each["columns"]:
+            out.print(
+                f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
+            )
+            out.print(
+                f"  Materialize it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
+            )
+        if each["members"]:
+            out.print(
+                f"{each['asset']} was copied for {', '.join(each['members'])}, and this draft does not allow that."
+            )
+            out.print(f"  Remove the copy when epoch {epoch} is in force.")
+    if outdated:
+        out.print("`comity node doctor` then lists the remaining tasks.")

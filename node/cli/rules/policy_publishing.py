@@ -1,0 +1,268 @@
+"""`comity policy publish` without policy files as arguments: check, show, ask, and put in force or propose."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import msgspec
+
+from comity.node.cli.membership.coalition_proposals import DAYS, hand_in
+from comity.node.cli.membership.coalition_words import say_changes, say_warnings
+from comity.node.cli.membership.consequences import newly_shared
+from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
+from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.last_step import newest_lineage, same_step
+from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.progress import work
+from comity.node.client import NodeError
+from comity.node.client.governance_forms import DraftForm
+from comity.node.client.local_node import POLICY_FILE, local_node_for
+from comity.node.clock import DAY_S
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.founding import sign_draft
+from comity.node.coalition.governance_files import (
+    NamedPolicy,
+    PolicySource,
+    draft_of,
+    read_policies,
+    read_taxonomy,
+    warnings_of,
+)
+from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.policy_mistakes import Foreseen, check_lines, require_known_classes
+from comity.node.coalition.proposed_rules import TAXONOMY_FILE
+from comity.node.coalition.protections import Comparison, entry_for, examples_of
+from comity.node.coalition.signed_successors import note_drafted
+from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.view import changes_of, policies_of, taxonomy_of
+from comity.node.maintenance.joining import join_coalition
+from comity.node.signing.hand import Hand, now
+from comity.node.signing.known_names import known_members
+from comity.protocol.errors import ConfigError
+from comity.protocol.governance import AssetRule, Policy
+from comity.protocol.spelling import column_as_written
+
+FORESEEN_MAX: Final = 20
+"""Assets of one entry whose next permit is foreseen."""
+
+
+@dataclass(frozen=True, slots=True)
+class AssetChange:
+    """The protections that an asset, or the other assets of a pattern, gain and lose."""
+
+    asset: str
+    gained: list[str]
+    lost: list[str]
+
+
+def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | None, *, yes: bool) -> None:
+    at = _in_coalition(at)
+    hand = at.hand()
+    held = hand.coalition()
+    files, doubts = (named, list[str]()) if named else _project_files(hand, held)
+    if not (named or taxonomy_file or doubts) and files[0].with_name(TAXONOMY_FILE).exists():
+        taxonomy_file = files[0].with_name(TAXONOMY_FILE)
+    with work("checking the rules", as_json=at.as_json):
+        sources, before = read_policies(files), policies_of(held, held.epochs[-1])
+        classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
+        staying = [
+            NamedPolicy(*pair)
+            for pair in before.items()
+            if pair[0] not in [source.name for source in sources]
+        ]
+        policies, assets = [*sources, *staying], known_assets(at)
+        form, effects = draft_of(policies, classes), list[AssetChange]()
+        for source in sources:
+            require_known_classes(
+                source, [other.policy for other in policies if other is not source], before.values()
+            )
+            doubts += check_lines(source, cache(partial(_foreseen, hand, form, source.policy, assets)))
+            effects += _effects(before.get(source.name), source, assets, held.in_force)
+        author = hand.organization(at.organization_key, held.coalition)
+        draft = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
+    changes, epoch = changes_of(draft), len(held.epochs)
+    value: dict[str, Any] = {
+        "coalition": held.name,
+        "policies": [policy.name for policy in policies],
+        "changes": changes,
+    }
+    value |= {
+        "assets": list(map(asdict, effects)),
+        "warnings": [],
+        "outdated": [],
+        "in_force": True,
+        "missing": [],
+    }
+    if not changes:
+        show(
+            value | {"epoch": epoch - 1},
+            at.as_json,
+            lambda out: out.print("These rules are in force already."),
+        )
+        return
+    doubts += newly_shared(hand, draft)
+    doubts += (f"{change.asset} loses: {'; '.join(change.lost)}" for change in effects if change.lost)
+    value["warnings"] = [
+        *name_warnings(files, taxonomy_file, known_members(hand.home.path, (), at.coalition)),
+        *misspelt_assets(files, assets),
+        *warnings_of(sources, classes or taxonomy_of(held, held.epochs[-1]), draft.draft),
+    ]
+    value |= {"epoch": epoch, "outdated": outdated_by(hand, form)}
+    if not at.as_json:
+        _say_changes(Console(), value, effects, [policy.name for policy in staying])
+    _confirm(at, doubts, yes=yes)
+    value |= _bring_into_force(hand, draft, sign_draft(draft, author, read_card(hand.home.card), now()))
+    show(value, at.as_json, lambda out: _say_published(out, value))
+
+
+def _own_coalitions(hand: Hand) -> list[str]:
+    return [
+        member.belonging.coalition for member in taken_part_in(hand.home) if len(member.file.in_force) == 1
+    ]
+
+
+def _in_coalition(at: Signer) -> Signer:
+    """The options, with the organization's own coalition unless another is named."""
+    if at.coalition:
+        return at
+    own = _own_coalitions(at.hand())
+    if len(own) != 1:
+        at.hand().config()
+        raise ConfigError(
+            "this node has no single coalition of its own: name the coalition with --coalition NAME"
+        )
+    return replace(at, coalition=own[0])
+
+
+def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str]]:
+    """The project's policy for a coalition, and a doubt if partners would get the organization's own rules."""
+    folder = Path(os.path.relpath(local_node_for(Path()).rules))
+    # A partner may have chosen the coalition's name, so it is no part of a path.
+    if of_coalition := [path for path in folder.glob(f"*/{POLICY_FILE}") if path.parent.name == held.name]:
+        return of_coalition, []
+    path = folder / POLICY_FILE
+    if not path.is_file():
+        raise ConfigError(
+            f"there is no {path}: run the command in your project, or name a file with --policy"
+        )
+    if len(held.in_force) > 1 and _own_coalitions(hand):
+        return [path], [
+            f"The partners would get {path}, which may be for your own coalition. --policy names another"
+        ]
+    return [path], []
+
+
+def _foreseen(
+    hand: Hand, draft: DraftForm, policy: Policy, assets: Collection[str], entry: AssetRule
+) -> list[Foreseen]:
+    """The own assets of an entry that have a version, each judged with the inputs of that version."""
+    own, result = f"{hand.config().member}/", list[Foreseen]()
+    names = sorted(asset for asset in assets if asset.startswith(own) and entry_for(policy, asset) is entry)
+    for asset in names[:FORESEEN_MAX]:
+        with suppress(NodeError):
+            if versions := newest_lineage(hand.reader(), asset):
+                answer = hand.reader().explain_under(draft, same_step(asset.removeprefix(own), versions))
+                read = (
+                    versions[0],
+                    *(version for version in versions if version["actuation"] in versions[0]["inputs"]),
+                )
+                columns = [column_as_written(name) for version in read for name in version["columns"]]
+                permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
+                result += (Foreseen(asset, columns, permitted) for permitted in permits[:1])
+    return result
+
+
+def _effects(
+    before: Policy | None, source: PolicySource, assets: Collection[str], members: Collection[str]
+) -> Iterator[AssetChange]:
+    after = source.policy
+    before = before or msgspec.structs.replace(after, assets=(), releases=())
+    comparison = Comparison(before, after)
+    examples = {asset: [asset] for asset in sorted(assets)}
+    for pattern in (entry.pattern for entry in (*after.assets, *before.assets)):
+        unknown = [
+            asset for member in members for asset in examples_of(pattern, member) if asset not in assets
+        ]
+        examples.setdefault(pattern, unknown)
+    for name, alike in examples.items():
+        gained, lost = (
+            list(dict.fromkeys(phrase for asset in alike for phrase in compare(asset)))
+            for compare in (comparison.added, comparison.lost)
+        )
+        if gained or lost:
+            yield AssetChange(name, gained, lost)
+
+
+def _confirm(at: Signer, doubts: Sequence[str], *, yes: bool) -> None:
+    if not doubts:
+        return
+    if not yes and not at.can_ask:
+        raise ConfigError(
+            f"nothing was published. {'. '.join(doubts[:FORESEEN_MAX])}. If you mean that, add --yes"
+        )
+    if not at.as_json:
+        Console().print(*doubts)
+    if not yes:
+        require_yes("Publish all the same?")
+
+
+def _bring_into_force(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
+    with TemporaryDirectory() as folder:
+        path = Path(folder, "next.toml")
+        if signed.draft is not None:
+            # A draft that was signed and never sent would stand in the way of the next.
+            hand.operator().status()
+            note_drafted(hand.home, hand.config().member, draft, path)
+            proposal = hand_in(hand, signed, until=now() + DAYS * DAY_S)
+            return {"in_force": False, "missing": proposal["missing"], "draft": proposal["draft"]}
+        note_drafted(hand.home, hand.config().member, draft, path)
+        write_coalition(path, signed)
+        if problem := join_coalition(hand, path, None).problem:
+            raise ConfigError(f"the running node did not take the new rules: {problem}. Restart the node")
+    return {}
+
+
+def _say_changes(
+    out: Console, value: dict[str, Any], effects: Sequence[AssetChange], staying: Sequence[str]
+) -> None:
+    say_warnings(out, value["warnings"])
+    # The lines on assets say what changed entries and rules mean.
+    told = [change for change in value["changes"] if not (effects and _is_told_by_assets(change))]
+    if told:
+        say_changes(out, told, value["epoch"] - 1)
+    for change in effects:
+        out.print(
+            change.asset,
+            *(f"  now: {text}" for text in change.gained),
+            *(f"  no longer: {text}" for text in change.lost),
+        )
+    if staying:
+        out.print(f"These policies stay as they are: {', '.join(staying)}.")
+
+
+def _is_told_by_assets(change: dict[str, Any]) -> bool:
+    if change["what"] == "rule":
+        return '@mode("restrict")' in str(change["after"] or change["before"])
+    return change["what"] in ("asset", "sentence")
+
+
+def _say_published(out: Console, value: dict[str, Any]) -> None:
+    say_outdated(out, value["outdated"] or [], value["epoch"])
+    if value["in_force"]:
+        out.print(
+            f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."
+        )
+        out.print("Existing data stay as they are, until you materialize them again.")
+    else:
+        out.print(f"Proposed to {value['coalition']}. Yet to sign: {', '.join(value['missing'])}.")
+        out.print("They find it with: comity coalition proposals")

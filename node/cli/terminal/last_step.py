@@ -1,0 +1,37 @@
+"""The step that made an asset's newest version, so that a command can ask what the same step would get now."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+from comity.node.client import InputForm, NodeClient, NotFoundError, StepForm
+from comity.node.signing.asking import StepWords, step_form
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import MadeVersion
+
+
+def newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:
+    """The version that was made last, of any partition, and then its ancestors."""
+    try:
+        answer: Any = client.lineage(asset)
+    except NotFoundError:
+        return []
+    if "partitions" in answer:
+        newest = max(answer["partitions"], key=itemgetter("made_at"))
+        answer = client.lineage(asset, newest["partition"])
+    return list(answer["actuations"])
+
+
+def same_step(asset: str, versions: list[MadeVersion]) -> StepForm:
+    newest = versions[0]
+    inputs = [
+        InputForm(read["asset"], read["partition"])
+        for read in versions
+        if read["actuation"] in newest["inputs"]
+    ]
+    purpose = newest["governance"]["purpose"] if "governance" in newest else ""
+    form = step_form(None, StepWords((asset,), newest["partition"], purpose=purpose))
+    return replace(form, inputs=inputs)

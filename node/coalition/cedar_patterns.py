@@ -1,0 +1,51 @@
+"""Writes the pattern of an entry as a condition in Cedar, whose star also matches slashes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from comity.attestation.policy.releases import class_within
+from comity.protocol.extracts import EXTRACTS
+from comity.protocol.governance import AssetRule
+from comity.protocol.identifiers import patterns_overlap
+
+
+def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str) -> str:
+    """The clauses of a rule for the assets of an entry, among those of its data class.
+
+    The rule never misses such an asset. It can meet another asset only if a part of the pattern stands twice in that
+    asset's name.
+
+    Args:
+        name: the expression for the asset's id.
+    """
+    others = [other.pattern for other in earlier if class_within(other.data_class, entry.data_class)]
+    # An agent's extract is made from a table to which the rule has been applied.
+    others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") else []
+    unless = (
+        f"\nunless {{ {_surely(other, name)} }}" for other in others if patterns_overlap(other, entry.pattern)
+    )
+    return f"when {{ {_possibly(entry.pattern, name)} }}" + "".join(unless)
+
+
+def _like(parts: Sequence[str], name: str) -> str:
+    text = "/".join(parts).replace("**", "*")
+    return f'{name} {"like" if "*" in text else "=="} "{text}"'
+
+
+def _surely(pattern: str, name: str) -> str:
+    """True only for assets of the pattern: no single star stands for two parts."""
+    parts = pattern.split("/")
+    end = len(pattern.rstrip("*/").split("/")) - 1 if parts[-1] == "**" else len(parts)
+    longer = ([*parts[:place], "*", *parts[place:]] for place in range(end) if parts[place] == "*")
+    return " && ".join(dict.fromkeys([_like(parts, name), *(f"!({_like(other, name)})" for other in longer)]))
+
+
+def _possibly(pattern: str, name: str) -> str:
+    """True for all assets of the pattern. Below `**`, its words can stand again."""
+    parts = pattern.split("/")
+    if parts[-1] != "**" or "*" not in parts:
+        return _surely(pattern, name)
+    words = [part for part in parts[parts.index("*") : -1] if part != "*"]
+    twice = (f'{_like(parts, name)} && {name} like "*/{word}*/{word}/*"' for word in words[-1:])
+    return " || ".join([_surely(pattern, name), *twice])

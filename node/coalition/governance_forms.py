@@ -1,0 +1,258 @@
+"""The keys of `policy.toml` and `taxonomy.toml`. The manual's reference is made from these docstrings."""
+
+from __future__ import annotations
+
+from datetime import date
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.governance import (
+    ColumnClass,
+)
+from comity.protocol.identifiers import (
+    ClassName,
+    Code,
+    MemberId,
+    PartsPerMillion,
+    Recipient,
+    ShortText,
+)
+from comity.protocol.limits import (
+    COLUMN_CHARS_MAX,
+    INT_MAX,
+    MEMBERS_MAX,
+    RECOGNITIONS_MAX,
+    TERMS_MAX,
+)
+from comity.protocol.spelling import column_spelled
+from comity.protocol.value_obligations import PERIOD_DAYS_MAX
+from comity.protocol.ways import WAYS, Way
+
+_Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
+"""A column's name as the table has it."""
+ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
+
+
+class ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A class of authority: `[[classes]]` in `taxonomy.toml`.
+
+    Attributes:
+        name: The name that credentials carry, and that rules write as `AuthorityClass::"NAME"`.
+        weight: The weight of an intent of this class, in parts per million.
+        issuers: The members that may issue credentials of this class. By default all may.
+        within: A wider class. Rules that name the wider class apply to this one, too.
+    """
+
+    name: ClassName
+    weight: PartsPerMillion
+    issuers: tuple[MemberId, ...] = ()
+    within: ClassName | None = None
+
+
+class TaxonomyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    classes: Annotated[tuple[ClassEntry, ...], msgspec.Meta(min_length=1, max_length=256)]
+
+
+class _ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    name: _Column
+    column_class: Code
+
+
+_Count: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=INT_MAX)]
+
+
+class Coarseness(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    first: _Count | None = None
+    step: _Count | None = None
+
+
+class ListEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    list: str
+    within_days: Annotated[int, msgspec.Meta(ge=0, le=PERIOD_DAYS_MAX)] | None = None
+
+
+class GroupEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    by: _Column | Annotated[tuple[_Column, ...], msgspec.Meta(min_length=1)]
+    size: _Count
+    distinct: str = ""
+
+
+class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Governed assets: `[[assets]]` in `policy.toml`.
+
+    Attributes:
+        pattern: The assets, such as `*/patients` or `clinic.example/exports/**`. The first entry that matches applies.
+        data_class: Their class, which rules write as `DataClass::"NAME"`.
+        rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
+        unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
+            default only their writer may. `true` also lets a `comity.Table` have `digest=False`.
+        columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
+            other column is written. A column that only the definition declares has the empty class.
+        column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are
+            written. `plain` removes names that the entry gets from `[column_classes.DATA_CLASS]`.
+        drop: Columns to leave out, as in `["ssn", "*phone"]`. Here and in the next six keys, `"class:personal"` stands
+            for all columns of a class.
+        mask: Columns with the text or integer that replaces their values, as in `{ email = "hidden" }`. A list of
+            columns gets nulls.
+        pseudonymize: Columns, as in `["patient_id"]`, or with their key: `{ patient_id = "shared" }`.
+        generalize: Columns with `"year"`, `"month"`, `{ first = 2 }` or `{ step = 10 }`.
+        without_listed: A column with the list whose people are left out, as in `{ patient_id = "withdrawals" }`, or
+            with `{ list = "withdrawals", within_days = 30 }`.
+        only_listed: Likewise, with the list whose people stay.
+        without_flagged: Columns whose marked rows are left out.
+        min_group: The least size of a group, as in `{ by = ["ward", "sex"], size = 5 }`. With
+            `distinct = "patient_id"` it counts persons.
+        min_count: Columns of counts, each with its least value, as in `{ persons = 5 }`.
+    """
+
+    pattern: str
+    data_class: ClassName
+    rows_by: ShortText = ""
+    unbound: bool | None = None
+    columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
+    column_classes: ByClass = {}
+    drop: tuple[_Column, ...] = ()
+    mask: dict[_Column, str | int] | tuple[_Column, ...] = ()
+    pseudonymize: dict[_Column, str] | tuple[_Column, ...] = ()
+    generalize: dict[_Column, str | Coarseness] = {}
+    without_listed: dict[_Column, str | ListEntry] = {}
+    only_listed: dict[_Column, str | ListEntry] = {}
+    without_flagged: tuple[_Column, ...] = ()
+    min_group: GroupEntry | None = None
+    min_count: dict[_Column, _Count] = {}
+
+    def classed(self) -> tuple[ColumnClass, ...]:
+        if isinstance(self.columns, dict):
+            return tuple(ColumnClass(column_spelled(name), kind) for name, kind in self.columns.items())
+        return tuple(ColumnClass(column_spelled(each.name), each.column_class) for each in self.columns)
+
+
+class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A purpose: `[[purposes]]` in `policy.toml`.
+
+    Attributes:
+        name: The name that steps give, and that rules read as `context.purpose`.
+        columns: The columns that the purpose needs. `resource.named` is true for them.
+        ways: The execution modes that serve it: `dry_run`, `sampled`, `isolated`, `staged`. The default is `staged`.
+    """
+
+    name: Code
+    columns: tuple[_Column, ...] = ()
+    ways: tuple[Way, ...] = ()
+
+
+class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Data that partners may get copies of: `[[releases]]` in `policy.toml`.
+
+    Attributes:
+        data_class: The class of the data, with the classes within it.
+        recipients: The members that may get copies, or `["*"]` for all.
+        approvals: The classes of authority that have to approve first.
+        each_version: Whether people of the writer's organization approve each version before it is copied. It needs
+            `approvals`, and the data have to be in Comity's store of files.
+    """
+
+    data_class: ClassName
+    recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    each_version: bool = False
+
+
+class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A coalition whose quorum may vouch for data: `[[recognises]]` in `policy.toml`.
+
+    Attributes:
+        roots: The path of its roots file, relative to this file. `comity coalition roots` writes it.
+        classes: Your name for each of its data classes and column classes, as in `{ regional = "shared" }`. Data with
+            another class are refused.
+        tier: The highest trust tier that rules see for its data in the carrier's step. The default is 0. Later steps
+            see the tier of the carrier's step, as with any input.
+        until: The day on which the recognition ends, at 00:00 UTC. By default it lasts until you remove the entry.
+    """
+
+    roots: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
+    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(min_length=1, max_length=1_024)]
+    tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
+    until: date | None = None
+
+
+class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A policy: the top level of `policy.toml`.
+
+    Attributes:
+        rules: The path of the Cedar file, relative to this file. Without it, all steps are permitted, and `outgoing`
+            assets lose their `personal` columns.
+        name: The name of the policy. The default is `main`.
+        assets: The governed assets, as `[[assets]]`.
+        column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
+            `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
+        purposes: The purposes of steps, as `[[purposes]]`.
+        observers: The members whose failed checks count against assets of others.
+        weight_min: The weight that an intent must reach, in parts per million.
+        observation_weight: The weight that is added for each other member that found the intent or its inputs good.
+        sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
+        releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
+        sealed: The data classes whose versions are encrypted, with the classes within them.
+        recognises: The coalitions whose vouchers count, as `[[recognises]]`.
+    """
+
+    rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)] = ""
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "main"
+    assets: tuple[AssetEntry, ...] = ()
+    column_classes: dict[ClassName, ByClass] = {}
+    purposes: tuple[PurposeEntry, ...] = ()
+    observers: tuple[MemberId, ...] = ()
+    weight_min: PartsPerMillion = 0
+    observation_weight: PartsPerMillion = 0
+    sentences: dict[str, ShortText] = {}
+    releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
+    sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
+    recognises: Annotated[tuple[RecognitionEntry, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
+
+
+WANTED: Final = {
+    "approvals": "a list of at most 32 classes of authority",
+    "assets": "a list of tables, each begun with [[assets]]",
+    "classes": "1 to 256 tables, each begun with [[classes]]",
+    "column_class": "a name of lower-case letters, digits and underscores, e.g. quasi_identifier",
+    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes.DATA_CLASS]',
+    "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
+    "data_class": "a class in lower case, e.g. health/released",
+    "each_version": "true or false",
+    "issuers": "a list of members' domains",
+    "name": "a name in lower case; of a purpose with letters, digits and underscores",
+    "observers": "a list of members' domains",
+    "pattern": "an asset id, or a pattern such as */released or clinic-north.example/**; a star is a whole part",
+    "purposes": "a list of tables, each begun with [[purposes]]",
+    "recipients": 'a list of members, such as clinic-north.example, or ["*"] for every member',
+    "releases": "a list of at most 256 tables, each begun with [[releases]]",
+    "sealed": 'a list of data classes such as ["health"], above the first line in square brackets',
+    "sentences": "a sentence of at most 255 characters for each rule, by its @id",
+    "rows_by": "the name of a column, of at most 255 characters",
+    "rules": "the path of a Cedar file, relative to this file",
+    "unbound": "true or false",
+    "ways": f"a list of {', '.join(WAYS)}",
+    "weight": "parts per million: an integer from 0 to 1000000",
+    "observation_weight": "parts per million: an integer from 0 to 1000000",
+    "weight_min": "parts per million: an integer from 0 to 1000000",
+    "within": "the name of a wider class",
+}
+WANTED_OF_POLICY: Final = {
+    "drop": 'a list of columns, such as ["ssn"]',
+    "mask": 'columns with a text or an integer, such as { email = "hidden" }, or a list of columns',
+    "pseudonymize": 'a list of columns, such as ["patient_id"]',
+    "generalize": 'a table such as { born = "year", zip = { first = 2 }, age = { step = 10 } }',
+    "without_listed": 'a column with its list, such as { patient_id = "withdrawals" }',
+    "only_listed": 'a column with its list, such as { patient_id = "consents" }',
+    "without_flagged": 'a list of columns, such as ["opted_out"]',
+    "min_group": 'a table such as { by = ["ward", "sex"], size = 5 }',
+    "min_count": "columns with their least value, such as { persons = 5 }",
+    "by": "a column, or a list of columns",
+    **dict.fromkeys(("size", "first", "step"), "an integer from 1, without quotes"),
+    "classes": 'a table from the other coalition\'s classes to yours, such as { regional = "shared" }',
+    "recognises": f"a list of at most {RECOGNITIONS_MAX} tables, each begun with [[recognises]]",
+    "roots": "the path of a roots file, relative to this file",
+    "tier": "a trust tier from 0 to 3",
+    "until": "a day without quotes, such as 2028-01-01",
+}

@@ -1,0 +1,163 @@
+"""The mistakes for which `comity policy publish` refuses a policy file. Each would protect less than it seems to."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Final
+
+import msgspec
+
+from comity.attestation.policy.lint import names_in_rules
+from comity.attestation.policy.releases import class_within
+from comity.node.client.forms import PermittedOutput
+from comity.node.coalition.governance_files import PolicySource
+from comity.node.coalition.governance_forms import AssetEntry
+from comity.node.coalition.protections import Protections, classes_in, examples_of
+from comity.node.coalition.rule_lines import REPLACING, Line
+from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
+from comity.protocol.governance import AssetRule, Policy
+from comity.protocol.identifiers import pattern_within
+from comity.protocol.spelling import column_spelled
+from comity.protocol.toml_document import Key, nearest
+
+_NEAR: Final = 0.8
+"""How alike a name and its misspelling are, by difflib's ratio."""
+
+
+@dataclass(frozen=True, slots=True)
+class Foreseen:
+    """An asset that has a version: the columns of that version and of its inputs, and its permit under a draft."""
+
+    asset: str
+    columns: list[str]
+    permitted: PermittedOutput
+
+
+def require_known_classes(source: PolicySource, others: Sequence[Policy], in_force: Iterable[Policy]) -> None:
+    """Raises: ConfigError: the file has a class that nothing else names, or that nearly is another class."""
+    policies, document = (source.policy, *others), source.lines.document
+    texts = (source.lines.written, *(policy.rules for policy in others))
+    entries = [entry for policy in in_force for entry in policy.assets]
+    named = {"internal", "outgoing"}.union(
+        *(names_in_rules(text, "data class") for text in texts),
+        *(policy.sealed for policy in policies),
+        (release.data_class for policy in policies for release in policy.releases),
+    )
+    uses: list[tuple[Key, str]] = [
+        (("column_classes", name), name) for name in document.values.get("column_classes", ())
+    ]
+    uses += (
+        (("assets", place, "data_class"), entry.data_class)
+        for place, entry in enumerate(source.policy.assets)
+    )
+    _require_named(source, uses, named, {entry.data_class for entry in entries})
+    named = {PLAIN, "personal"}.union(*(names_in_rules(text, "column class") for text in texts))
+    named.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
+    published = {column.column_class for entry in entries for column in entry.classed()}
+    _require_named(source, list(_column_classes(source)), named, published)
+
+
+def _column_classes(source: PolicySource) -> Iterator[tuple[Key, str]]:
+    values = source.lines.document.values
+    for data_class, table in values.get("column_classes", {}).items():
+        yield from ((("column_classes", data_class, name), name) for name in table)
+    for place, entry in enumerate(values.get("assets", ())):
+        yield from ((("assets", place, "column_classes"), name) for name in entry.get("column_classes", ()))
+        listed = msgspec.convert(entry, AssetEntry).classed()
+        yield from ((("assets", place, "columns"), name) for name in sorted({c.column_class for c in listed}))
+    yield from ((line.key, name) for line in source.lines for name in line.classes)
+
+
+def _require_named(
+    source: PolicySource, uses: Sequence[tuple[Key, str]], named: set[str], published: Collection[str]
+) -> None:
+    counts = Counter(name.partition("/")[0] for _, name in uses)
+    for key, name in (use for use in uses if use[1] not in named):
+        above = {known for known in named if class_within(name, known)}
+        # `outgoing/sub` is no misspelling of `outgoing`, and neither is `non_personal` of `personal`.
+        alike = [known for known in named - above if abs(len(known) - len(name)) <= 1]
+        is_used = bool(above) or name in published or counts[name.partition("/")[0]] > 1
+        if near := get_close_matches(name, alike, 1, _NEAR):
+            is_used = is_used and _differ_in_a_mark(name, near[0])
+        if not is_used:
+            known = sorted({*named, *(other for _, other in uses)} - {name})
+            raise source.lines.document.error(
+                key, f"no rule names the class {name}; {nearest(name, near or known)}"
+            )
+
+
+def _differ_in_a_mark(name: str, other: str) -> bool:
+    """Whether two names differ only as `tier1` and `tier2` do, or `region_a` and `region_b`."""
+    return re.findall("[a-z]{3,}", name) == re.findall("[a-z]{3,}", other)
+
+
+def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Foreseen]]) -> Iterator[str]:
+    """Yield a sentence for each column that may be misspelled.
+
+    Raises:
+        ConfigError: a line would have no effect.
+    """
+    document, entries = source.lines.document, source.policy.assets
+    for line in source.lines:
+        entry = entries[line.position]
+        for wider in (
+            wider for wider in entries[: line.position] if pattern_within(entry.pattern, wider.pattern)
+        ):
+            text = f"this line never applies, because the earlier entry {wider.pattern} matches first: move it up"
+            raise document.error(line.key, text)
+        assets = foresee(entry)
+        if line.verb in REPLACING:
+            _require_kept(source, line, assets)
+        known = [
+            *(column.name for column in entry.columns),
+            *(name for asset in assets for name in asset.columns),
+        ]
+        spelled = {name.casefold(): name for name in known}
+        for name in (name for name in line.columns if name.casefold() not in spelled and name[0] != WILDCARD):
+            for near in get_close_matches(name.casefold(), spelled, 1, _NEAR - 0.1):
+                yield str(
+                    document.error(line.key, f"no known column is {name}; did you mean {spelled[near]}?")
+                )
+
+
+def _require_kept(source: PolicySource, line: Line, assets: Sequence[Foreseen]) -> None:
+    """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
+    policy, entry = source.policy, source.policy.assets[line.position]
+    classes = {column.column_class for other in policy.assets for column in other.classed()}
+
+    def dropped_in(rule: AssetRule) -> set[str]:
+        return Protections.of(policy.rules, rule, examples_of(rule.pattern)[0], classes).dropped
+
+    dropped, listed = dropped_in(entry), {column.name for column in entry.columns}
+    of_class = (c.name for other in policy.assets for c in other.classed() if c.column_class in line.classes)
+    for name in sorted({*map(column_spelled, line.columns), *of_class} - listed):
+        origins = [
+            f"the class {given} from {other.pattern}"
+            for other in policy.assets
+            for given in sorted(classes_in(other, name) & dropped)
+            if given not in dropped_in(other)
+        ]
+        if assets:
+            is_dropped = any(_drops(asset, name) for asset in assets)
+            cause = f"inherits {origins[0] if origins else 'a class from an input or its definition'}"
+        else:
+            is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
+        if is_dropped and (origins or name in line.columns):
+            cure = (
+                "List all `columns` in this entry, which ends inherited classes, or remove the class upstream"
+            )
+            more = "" if assets else ". If that is no input, start the node and materialize this asset once"
+            raise source.lines.document.error(
+                line.key, f"{name} would still be dropped, because it {cause}. {cure}{more}"
+            )
+
+
+def _drops(asset: Foreseen, name: str) -> bool:
+    names = [
+        column for column in asset.columns if key_in_policy(name) in keys_of_name(column_spelled(column))
+    ]
+    return bool(asset.permitted.withheld_keys) and asset.permitted.allowed(names) != names

@@ -1,0 +1,216 @@
+"""What a policy does to an asset, read from its rules without any step, and what another policy would do less."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final
+
+from comity.attestation.policy.domains import Text
+from comity.attestation.policy.lint import names_in_rules
+from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.rules import Written, examine
+from comity.attestation.policy.satisfiability import Premises, certain_from, possible_from
+from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.client.problems import first_of
+from comity.node.messages.terms import obligation_form
+from comity.protocol.column_classes import PLAIN, key_in_policy, keys_of
+from comity.protocol.governance import AssetRule, Policy
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.outcome import Mode, Obligation
+from comity.protocol.spelling import column_as_written, column_spelled
+from comity.protocol.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
+
+DROPPED: Final = "dropped"
+"""The class of the columns that a line `drop` names."""
+GOVERN: Final = "govern it"
+_ANY: Final = "any-other"
+"""Stands for a star in a pattern."""
+_THRESHOLDS: Final = ("rows", "least")
+
+
+@lru_cache(maxsize=8)
+def _rules_in(text: str) -> Sequence[Written]:
+    return examine(text).written
+
+
+def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
+    """Assets that a pattern matches, and that no more specific pattern does."""
+    domain, _, path = pattern.partition("/")
+    paths = dict.fromkeys(path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
+    return [f"{member if domain == '*' else domain}/{path}" for path in paths]
+
+
+def entry_for(policy: Policy, asset: str) -> AssetRule | None:
+    return next((entry for entry in policy.assets if pattern_matches(entry.pattern, asset)), None)
+
+
+def classes_in(entry: AssetRule, name: str) -> set[str]:
+    """The classes that an entry gives to a column, or to all columns of a wildcard."""
+    if listed := {column.column_class for column in entry.columns if column.name == name}:
+        return listed - {PLAIN}
+    keys = {key_in_policy(name), *keys_of(name)}
+    matching = [column for column in entry.column_classes if key_in_policy(column.name) in keys]
+    if any(
+        (column.column_class, key_in_policy(column.name)) == (PLAIN, key_in_policy(name))
+        for column in matching
+    ):
+        return set()
+    return {column.column_class for column in matching} - {PLAIN}
+
+
+@dataclass(slots=True)
+class Protections:
+    """The effects of one policy on one asset.
+
+    Attributes:
+        dropped: the classes of columns that its rules always drop.
+        obligations: those that always hold. A replacement stands once for each column.
+        conditional: by their meaning, the ids of the other `forbid` rules that can apply.
+    """
+
+    entry: AssetRule
+    dropped: set[str] = field(default_factory=set[str])
+    obligations: list[Obligation] = field(default_factory=list[Obligation])
+    conditional: dict[str, str] = field(default_factory=dict[str, str])
+
+    @classmethod
+    def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
+        """Read some rules for an asset, which may have columns of some classes."""
+        result, classes = cls(entry), sorted(classes)
+        premises = {
+            action: Premises(action, PolicyNames(assets=(entry,))) for action in ("materialize", "include")
+        }
+        for written in (written for written in _rules_in(rules) if written.rule.effect == "forbid"):
+            for action in written.rule.actions:
+                result._add(written, premises[action], asset, classes)
+        return result
+
+    def _add(self, written: Written, premises: Premises, asset: str, classes: Sequence[str]) -> None:
+        known = {"name": Text("asset", only=frozenset([asset])), "column_class": Text("column class")}
+        state, effects = {**premises.states[1], **known}, written.rule.effects
+        if not possible_from(state, premises, written.policy):
+            return
+        for name in (*classes, "") if premises.action == "include" else ("",):
+            state["column_class"] = Text("column class", only=frozenset([name]))
+            if effects.mode is Mode.RESTRICT and certain_from(state, premises, written.policy):
+                self.dropped.update([name] if premises.action == "include" else [])
+                self.obligations += (single for term in effects.obliges for single in _by_column(term))
+            elif possible_from(state, premises, written.policy):
+                self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
+
+    def drops(self, name: str) -> bool:
+        return not self.dropped.isdisjoint(classes_in(self.entry, name))
+
+    def hides(self, name: str) -> bool:
+        """Whether no value of a column is left."""
+        masks = [term.parameters for term in self.obligations if term.code == FIXED]
+        if any(mask.get("class") in classes_in(self.entry, name) for mask in masks):
+            return True
+        masked = {column_spelled(column).casefold() for mask in masks for column in columns_of(mask)}
+        return name.casefold() in masked or self.drops(name)
+
+    def meets(self, wanted: Obligation) -> bool:
+        """Whether an obligation holds, or a stricter one."""
+        columns = columns_of(wanted.parameters) if wanted.code in REPLACEMENTS else []
+        if columns and self.hides(column_spelled(columns[0])):
+            return True
+        return any(_implies(term, wanted) for term in self.obligations)
+
+    def lost_in(self, other: Protections) -> Iterator[str]:
+        """The protections that are weaker in another policy, each as a phrase in the imperative."""
+        names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
+        shown = [name for name in names if not other.hides(name)]
+        if kept := [column_as_written(name) for name in shown if self.drops(name)]:
+            yield f"drop {first_of(kept)}"
+        else:
+            yield from (
+                f"drop the columns of the class {name or 'none'}"
+                for name in sorted(self.dropped - other.dropped - {DROPPED})
+            )
+        unclassed = (name for name in shown if classes_in(self.entry, name) - classes_in(other.entry, name))
+        if lowered := [column_as_written(name) for name in unclassed if not self.drops(name)]:
+            yield f"give a class to {first_of(lowered)}"
+        listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
+        if listed and not set[str]() < others <= listed:
+            yield "write only its listed columns"
+        yield from (obligation_form(term).in_words() for term in self.obligations if not other.meets(term))
+        yield from (
+            f"apply the rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
+        )
+
+
+def _by_column(term: Obligation) -> list[Obligation]:
+    columns = columns_of(term.parameters) if term.code in REPLACEMENTS else []
+    named = (parameters for name in columns for parameters in for_columns(term.parameters, [name]))
+    return [Obligation(term.code, parameters) for parameters in named] or [term]
+
+
+def _implies(term: Obligation, wanted: Obligation) -> bool:
+    parameters = dict(term.parameters)
+    for name in _THRESHOLDS:
+        least, needed = parameters.get(name), wanted.parameters.get(name)
+        if isinstance(least, int) and isinstance(needed, int):
+            parameters[name] = min(least, needed)
+    return (term.code, parameters) == (wanted.code, wanted.parameters)
+
+
+class Comparison:
+    """Compares two versions of a policy, asset by asset. A changed rule with conditions is lost and gained."""
+
+    def __init__(self, before: Policy, after: Policy) -> None:
+        self.before, self.after = before, after
+        entries = (*before.assets, *after.assets)
+        self.classes = {column.column_class for entry in entries for column in entry.classed()}
+        self.classes.update(*(names_in_rules(policy.rules, "column class") for policy in (before, after)))
+
+    def lost(self, asset: str) -> list[str]:
+        return self._only_in(self.before, self.after, asset)
+
+    def gained(self, asset: str) -> list[str]:
+        return self._only_in(self.after, self.before, asset)
+
+    def added(self, asset: str) -> list[str]:
+        """As `gained`, and the replacements of columns that were hidden before."""
+        before, after = (
+            Protections.of(policy.rules, entry, asset, ()).obligations
+            if (entry := entry_for(policy, asset))
+            else []
+            for policy in (self.before, self.after)
+        )
+        new = (obligation_form(term).in_words() for term in after if term not in before)
+        return list(dict.fromkeys([*self.gained(asset), *new]))
+
+    def _only_in(self, policy: Policy, other: Policy, asset: str) -> list[str]:
+        entry, counterpart = entry_for(policy, asset), entry_for(other, asset)
+        if entry is None:
+            return []
+        phrases = [GOVERN] if counterpart is None else []
+        if (entry, policy.rules) != (counterpart, other.rules):
+            bare = Protections(AssetRule(entry.pattern, entry.data_class))
+            weaker = Protections.of(other.rules, counterpart, asset, self.classes) if counterpart else bare
+            phrases += Protections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
+        if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
+            phrases.append("seal it")
+        if policy.releases and not (
+            other.releases and _releases(other, counterpart) <= _releases(policy, entry)
+        ):
+            phrases.append("limit its copies for partners")
+        return list(dict.fromkeys(phrases))
+
+
+def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
+    return entry is not None and any(class_within(entry.data_class, name) for name in policy.sealed)
+
+
+def _releases(policy: Policy, entry: AssetRule | None) -> set[object]:
+    fitting = (
+        release for release in policy.releases if entry and class_within(entry.data_class, release.data_class)
+    )
+    return {
+        (member, release.approvals, release.each_version)
+        for release in fitting
+        for member in release.recipients
+    }

@@ -1,0 +1,258 @@
+"""Rules of one line in `policy.toml`, from `comity policy publish` to the stored table."""
+
+import re
+from itertools import product
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+from comity.node.coalition.cedar_patterns import _possibly, _surely
+from comity.node.coalition.governance_files import read_policy
+from comity.protocol.editions import Edition
+from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import pattern_matches
+from scripted import _CODE, copy, make
+from studies import INSTITUTE, NORTH, eventually, founding_in, policy, studies
+
+pytestmark = pytest.mark.xdist_group("rule_lines")
+PEOPLE = pd.DataFrame(
+    {
+        "patient_id": [f"p{n}" for n in range(6)],
+        "Email": [f"p{n}@mail.example" for n in range(6)],
+        "work_email": [f"w{n}@mail.example" for n in range(6)],
+        "Fälle 2024": [11, 12, 23, 24, 35, 2],
+        "ward": list("aaabbc"),
+        "gone": [0, 0, 1, 0, 0, 0],
+    }
+)
+POLICY = """\
+[[purposes]]
+name = "study"
+[column_classes.outgoing]
+personal = ["*email", "patient_id"]
+[[assets]]
+pattern = "*/export"
+data_class = "outgoing"
+{}
+[[assets]]
+pattern = "*/patients"
+data_class = "internal"
+{}
+[[assets]]
+pattern = "*/**"
+data_class = "internal"
+"""
+USUAL = {name: list(PEOPLE[name]) for name in ("Fälle 2024", "ward", "gone")}
+MASK = 'mask = { email = "hidden" }'
+
+
+def write(export="", patients="", text=POLICY):
+    Path("comity").mkdir(exist_ok=True)
+    Path("comity/policy.toml").write_text(text.format(export, patients))
+    return Path("comity/policy.toml")
+
+
+@pytest.fixture(scope="module")
+def running():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], policy({"*/**": "internal"}))
+        yield north
+
+
+@pytest.fixture
+def north(running, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COMITY_HOME", str(running.home))
+    publish(running)
+    make("patients", PEOPLE)
+    return running
+
+
+def publish(member, *lines):
+    write(*lines)
+    return member.comity("policy", "publish", "--yes")
+
+
+def exported(asset="export"):
+    copy("patients", asset)
+    return pd.read_parquet(f"data/{getattr(asset, 'name', asset)}.parquet").to_dict("list")
+
+
+@pytest.mark.parametrize("columns", [None, list(PEOPLE)])
+def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
+    write(MASK)
+    assert "now: replace email by hidden" in north.says("policy", "publish")
+    assert exported(comity.Asset("export", columns=columns)) == USUAL | {"Email": ["hidden"] * 6}
+    assert "was masked: policy.toml:8 masks email" in north.says("why", "export.Email")
+    assert exported("deeper/export") == PEOPLE.to_dict("list")
+    assert "in force already" in north.says("policy", "publish")
+    assert "Email" in copy("export", "later").versions[0].columns
+    north.comity("audit", "--asset", "export", "--out", "report")
+    assert command_line.comity("verify", "report", "--json").json["level"] == "re-judged"
+    assert "Withheld columns: patient_id, work_email." in Path("report/report.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("line", "column", "values"),
+    [
+        ('drop = ["fälle 2024"]', "Fälle 2024", None),
+        ('drop = ["*ward"]', "ward", None),
+        ('drop = ["ward"]\ncolumns = { ward = "plain", gone = "plain" }', "ward", None),
+        ('drop = ["class:place"]\ncolumn_classes = { place = ["ward"] }', "ward", None),
+        ('mask = { "Fälle 2024" = 0 }', "Fälle 2024", [0] * 6),
+        ('mask = { ward = "nicht \\"öffentlich\\", (0)" }', "ward", ['nicht "öffentlich", (0)'] * 6),
+        ('mask = { "class:personal" = "0" }', "work_email", ["0"] * 6),
+        (f'{MASK}\ncolumns = {{ Email = "personal" }}', "Email", ["hidden"] * 6),
+        ('generalize = { "Fälle 2024" = { step = 10 } }', "Fälle 2024", [10, 10, 20, 20, 30, 0]),
+        ("generalize = { patient_id = { first = 1 } }", "patient_id", ["p"] * 6),
+        ('without_flagged = ["gone"]', "ward", list("aabbc")),
+        ('without_listed = { patient_id = { list = "list", within_days = 3 } }', "ward", list("aaabb")),
+        ('only_listed = { patient_id = "list" }', "ward", ["c"]),
+        ('min_group = { by = "ward", size = 3, distinct = "patient_id" }', "ward", list("aaa")),
+        ('min_group = { by = ["ward", "gone"], size = 2 }', "ward", list("aabb")),
+        ('min_count = { "Fälle 2024" = 24 }', "ward", list("bb")),
+        ('column_classes = { plain = ["work_email"] }', "work_email", list(PEOPLE.work_email)),
+    ],
+)
+def test_a_line_does_what_it_says(north, line, column, values):
+    publish(north, line)
+    make(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
+    table = exported()
+    assert table.get(column) == values
+    assert "p1@mail" not in str(table)
+
+
+def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
+    publish(north, f'{MASK}\npseudonymize = ["patient_id"]')
+    with comity.step(inputs=["patients"], outputs=["export"], **_CODE) as step:
+        table = step.read("patients")
+        step.write("export", table.assign(pid=table.patient_id, contact=table.Email))
+    tables = [pd.read_parquet("data/export.parquet")]
+    with duckdb.connect("engine.duckdb") as engine:
+        patients, export = (
+            comity.Asset(name, table=comity.Table(name, engine)) for name in ("patients", "export")
+        )
+        make(patients, PEOPLE)
+        with comity.step(inputs=[patients], outputs=[export], **_CODE) as step:
+            step.write("export", comity.Query("select *, email as contact, patient_id as pid from patients"))
+        tables.append(engine.table("export").df())
+    for table in tables:
+        assert (set(table.Email), set(table.patient_id.str[:2])) == ({"hidden"}, {"p_"})
+        assert not re.search(r"@|p1\b", table.to_csv())
+
+
+@pytest.mark.parametrize("has_version", [False, True])
+def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
+    text, upstream = (
+        POLICY.replace("export", name := f"of_{has_version}"),
+        'column_classes = { personal = ["email"] }',
+    )
+    if has_version:
+        exported(name)
+    write(MASK, upstream, text)
+    refusal = north.says("policy", "publish", "--yes", status=2)
+    assert re.search(r"policy.toml.*8.*would still be dropped.*personal from \*/patients", refusal)
+    north.says("policy", "publish", "comity/policy.toml")
+    north.says("coalition", "join", "next.toml")
+    assert exported(name) == USUAL
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ('= "outgoing"', '= "outgoign"', "7.*did you mean outgoing"),
+        ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
+        ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
+        ("personal =", "persnal =", "4.*did you mean personal"),
+        ('= "outgoing"', '= "internal"', "export loses: drop \\*email, patient_id.*--yes"),
+        ('"*/export"', '"*/exprot"', "export loses"),
+        ('"*email", ', "", "loses: drop \\*email"),
+        ('= "outgoing"', '= "outgoing"\npseudonymize = ["patient_id"]', "loses: drop patient_id"),
+        ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
+        ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
+    ],
+)
+def test_a_mistake_publishes_nothing(north, old, new, words):
+    exported()
+    write(text=POLICY.replace(old, new))
+    assert re.search(words, north.says("policy", "publish", status=2))
+    assert exported() == USUAL
+
+
+def test_only_a_weaker_threshold_needs_a_yes(north):
+    for size, status in ((2, 0), (3, 0), (2, 2)):
+        write(f'min_group = {{ by = "ward", size = {size} }}')
+        north.says("policy", "publish", status=status)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ('maks = ["a"]', "did you mean mask"),
+        ('pseudonymise = ["a"]', "did you mean pseudonymize"),
+        ('mask = "email"', "such as"),
+        ('mask = ["*email"]', "is a wildcard"),
+        ('generalize = { born = "yaer" }', "did you mean year"),
+        ("generalize = { born = {} }", "either"),
+        ('mask = ["a"]\ndrop = ["A"]', "keep one"),
+        ('min_group = { by = "a", szie = 5 }', "did you mean size"),
+        ('drop = ["class:\\"x"]', "not a class"),
+        ('pseudonymize = ["birthday"]', "birthday"),
+    ],
+)
+def test_an_error_names_its_line(line, words, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match=rf"policy.toml\D+8\b.*{words}"):
+        read_policy(write(line))
+
+
+def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
+    def holds(condition, asset):
+        def like(match):
+            return str(bool(re.fullmatch(re.escape(match[1]).replace("\\*", ".*"), asset)))
+
+        python = re.sub(r'n (?:like|==) "(.*?)"', like, condition)
+        return eval(python.replace("&&", "and").replace("||", "or").replace("!", "not "))  # noqa: S307
+
+    paths = [path for size in range(1, 5) for path in product("ab", repeat=size)]
+    for domain, size, end in product(("*", "x.y"), range(4), ((), ("**",))):
+        for parts, path in product(product("ab*", repeat=size), paths) if size or end else ():
+            pattern, asset = "/".join((domain, *parts, *end)), "/".join(("x.y", *path))
+            surely, possibly = (holds(write(pattern, "n"), asset) for write in (_surely, _possibly))
+            assert surely <= pattern_matches(pattern, asset) <= possibly, (pattern, asset)
+            assert surely == possibly or (end and len(set(path)) < len(path)), (pattern, asset)
+
+
+def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(tmp_path, monkeypatch):
+    with studies() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        here.found("home", [north], policy({"*/**": "internal"}))
+        here.found("study", [north, institute], policy({"*/shared": "internal"}))
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("COMITY_HOME", str(north.home))
+        assert publish(north, MASK)["coalition"] == "home"
+        assert "for your own coalition" in north.says("policy", "publish", "--coalition", "study", status=2)
+        Path("comity/study").mkdir()
+        Path("comity/study/policy.toml").write_text('name = "more"\n' + POLICY.partition("{}")[0])
+        proposal = north.comity("policy", "publish", "--coalition", "study", "--yes")
+        assert (proposal["missing"], proposal["policies"]) == ([INSTITUTE], ["more", "main"])
+        (file,) = eventually(lambda: list(institute.home.glob("proposals/*.toml")))
+        institute.says("coalition", "sign", file)
+        eventually(lambda: north.reader("study").status()["epoch"] == 1)
+        make("patients", PEOPLE)
+        assert exported() == USUAL
+
+
+def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade(tmp_path, monkeypatch):
+    with studies() as here, founding_in(Edition.FOURTH):
+        north = here.member(NORTH)
+        here.found("home", [north], policy({"*/**": "internal"}))
+        monkeypatch.chdir(tmp_path)
+        publish(north, 'mask = { ward = "x" }\ndrop = ["gone"]')
+        write(MASK)
+        assert "comity coalition upgrade" in north.says("policy", "publish", "--yes", status=2)
