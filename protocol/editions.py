@@ -51,7 +51,8 @@ class Edition(enum.IntEnum):
     FIFTH = 5
     """A version that is sealed, or whose copy waits for its own approval, has a salted digest.
 
-    A copy of a column under another name gets the classes and the replacements of that column."""
+    A copy of a column under another name gets the classes and the replacements of that column.
+    Rules can group rows by several columns, and mask with any text."""
 
 
 @dataclass(frozen=True, slots=True)

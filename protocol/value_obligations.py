@@ -8,13 +8,14 @@ Spec: docs/spec/policy.md section 6.6.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
+from comity.protocol.column_classes import ClassedColumns, names_without
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.outcome import Parameter
+from comity.protocol.outcome import Obligation, Parameter
 from comity.protocol.spelling import column_as_written, column_in_term
 
 FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
@@ -30,7 +31,7 @@ PERIOD: Final = "within_days"
 PERIOD_DAYS_MAX: Final = 3_650
 """The longest period. A larger number is more likely meant in seconds."""
 EXAMPLES: Final = {
-    FIXED: "fixed(columns=notes), or fixed(columns=notes, value=redacted)",
+    FIXED: "fixed(columns=notes), or fixed(columns=notes, value=redacted), or with text=not_x0020_shown",
     PSEUDONYM: "pseudonym(columns=patient_id|case_id), perhaps with key=shared",
     COARSER: "coarser(columns=birthday, to=year), or with to=month, first=2 or step=100",
     WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals), perhaps with within_days=30",
@@ -38,6 +39,8 @@ EXAMPLES: Final = {
     WITHOUT_FLAGGED: "without_flagged(class=opt_out)",
 }
 _NAMING: Final = ("column", "columns", "class")
+CLASS_KEYS: Final = "_keys"
+"""The parameter in which a node tells its step the keys of a class's columns, in hex. No rule or record can have it."""
 Parameters = Mapping[str, Parameter]
 
 
@@ -63,7 +66,7 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
         DecodeError: the parameters are not those of this obligation.
     """
     naming = [parameters[name] for name in _NAMING if name in parameters]
-    others = [(name, value) for name, value in parameters.items() if name not in _NAMING]
+    others = [(name, value) for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)]
     if period_of(code, parameters) is not None:
         others = [each for each in others if each[0] != PERIOD]
     if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
@@ -79,11 +82,33 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
                 | (("without_listed" | "only_listed"), [("list", str())])
             ):
                 return others[0]
+            case "fixed", [("text", text)]:
+                return "value", _text_as_written(str(text))
             case "coarser", [(("first" | "step"), int(amount))] if amount >= 1:
                 return others[0]
             case _:
                 pass
     raise DecodeError(f"{code} has other parameters: write {EXAMPLES[code]}")
+
+
+def text_in_term(text: str) -> str:
+    """A mask as `text=` holds it: escaped like a column, and a character beyond U+FFFF as its two surrogates."""
+    return "".join(
+        character
+        if character.isascii()
+        else f"_x{character.encode('utf-16-be').hex(' ', 2).upper()}_".replace(" ", "__x")
+        for character in column_in_term(text)
+    )
+
+
+def _text_as_written(escaped: str) -> str:
+    text = column_as_written(escaped)
+    if "\0" in text:
+        raise DecodeError("the text of fixed has _x0000_, which databases cannot store: remove it")
+    try:
+        return text.encode("utf-16-be", "surrogatepass").decode("utf-16-be")
+    except UnicodeDecodeError:
+        raise DecodeError("the text of fixed has half of a surrogate pair: write both halves") from None
 
 
 def period_of(code: str, parameters: Parameters) -> int | None:
@@ -92,8 +117,22 @@ def period_of(code: str, parameters: Parameters) -> int | None:
     return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
-def columns_of(parameters: Parameters) -> list[str]:
-    """The columns that an obligation names, as a table names them."""
+def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns]) -> Obligation:
+    """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
+    entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
+    if obligation.code not in VALUE_OBLIGATIONS or not entries:
+        return obligation
+    if any(entry.every or entry.listing for entry in entries):
+        return obligation
+    keys = b"".join(sorted({key for entry in entries for key in entry.key_set()}))
+    return Obligation(obligation.code, {**obligation.parameters, CLASS_KEYS: keys.hex()})
+
+
+def columns_of(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
+    """The columns that an obligation names, as a table names them. A class stands for those of `names` that have it."""
+    if CLASS_KEYS in parameters:
+        others = set(names_without(names, bytes.fromhex(str(parameters[CLASS_KEYS]))))
+        return [name for name in names if name not in others]
     if "column" in parameters:
         return [str(parameters["column"])]
     named = str(parameters.get("columns", ""))
@@ -102,7 +141,7 @@ def columns_of(parameters: Parameters) -> list[str]:
 
 def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
     """The parameters of as few obligations as possible that name these columns in place of a class."""
-    others = {name: value for name, value in parameters.items() if name not in _NAMING}
+    others = {name: value for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)}
     lists = [""]
     for name in (column_in_term(each).replace("|", "_x007C_") for each in columns):
         if len(name) > NAME_BYTES_MAX:
@@ -115,23 +154,26 @@ def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict
     yield from ({**others, "columns": each[1:]} for each in lists if each)
 
 
-def changes_of(terms: Iterable[tuple[str, Parameters]]) -> list[Change]:
+def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()) -> list[Change]:
     """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
 
+    Args:
+        names: the columns among which a class is looked up.
+
     Raises:
-        DecodeError: one has other parameters or still names a class, or two replacements exclude each other.
+        DecodeError: one has other parameters or a class without keys, or two replacements exclude each other.
     """
     conditions: dict[Change, None] = {}
     replacements: dict[str, list[Change]] = {}
     for code, parameters in (term for term in terms if term[0] in VALUE_OBLIGATIONS):
         how, amount = manner_of(code, parameters)
-        if "class" in parameters:
+        if "class" in parameters and CLASS_KEYS not in parameters:
             raise DecodeError(
                 f"{code} is for the class {parameters['class']}, and its columns are not known. The policy or the"
                 " asset's definition has to list the asset's columns, one of them with this class. Before the third"
                 " edition, run `comity coalition upgrade`, too"
             )
-        for change in (Change(code, column, how, amount) for column in columns_of(parameters)):
+        for change in (Change(code, column, how, amount) for column in columns_of(parameters, names)):
             if code in CONDITIONS:
                 conditions[change] = None
             else:

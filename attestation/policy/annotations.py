@@ -145,7 +145,7 @@ class Annotations:
         terms = self._terms("obliges", "a restrict on materialize")
         for code, parameters in terms:
             if code == "min_group_rows" and not _is_min_group_rows(parameters):
-                what = "min_group_rows has `rows`, an integer from 1, and perhaps `column` and `distinct`"
+                what = "min_group_rows has `rows`, an integer from 1, and perhaps `distinct` and `column` or `columns`"
                 self._wrong("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
@@ -167,8 +167,11 @@ class Annotations:
 
 
 def _is_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
-    rows, names = parameters.get("rows"), [parameters.get(name, "") for name in ("column", "distinct")]
-    known = set(parameters) <= {"rows", "column", "distinct"}
+    naming = "columns" if "columns" in parameters else "column"
+    if naming == "columns" and not all(str(parameters[naming]).split("|")):
+        return False
+    rows, names = parameters.get("rows"), [parameters.get(name, "") for name in (naming, "distinct")]
+    known = set(parameters) <= {"rows", naming, "distinct"}
     return known and isinstance(rows, int) and rows >= 1 and all(isinstance(name, str) for name in names)
 
 
@@ -198,7 +201,11 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
         found = _PARAMETER.fullmatch(part)
         if found is None or len(found["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))
-            spelled = f"{name}={column_in_term(value)}" if name in ("column", "distinct") and value else ""
+            spelled = (
+                f"{name}={column_in_term(value)}"
+                if name in ("column", "columns", "distinct", "text") and value
+                else ""
+            )
             hint = f": write `{spelled}`" if _PARAMETER.fullmatch(spelled) else ""
             raise DecodeError(f"`{part.strip()}` is not a parameter{hint}")
         if found["name"] in parameters:

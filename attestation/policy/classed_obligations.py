@@ -33,7 +33,7 @@ def with_columns(
 ) -> list[Obligation]:
     """The obligations for the declared columns of a class. If the columns are not known, it keeps its class.
 
-    No step can meet an obligation that names a class. So a condition without its column lets no row through.
+    The step then looks the class up among its table's columns. A condition without its column lets no row through.
     """
     wanted = obligation.parameters.get("class")
 

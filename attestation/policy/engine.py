@@ -521,7 +521,7 @@ class _Evaluation:
                 findings.obligations += with_columns(
                     obligation, self._request.columns, self._request.undeclared
                 )
-            elif obligation.code != "min_group_rows" or "column" in obligation.parameters:
+            elif obligation.code != "min_group_rows" or obligation.parameters.keys() & {"column", "columns"}:
                 findings.obligations.append(obligation)
             elif self._request.rows_by:
                 parameters = {**obligation.parameters, "column": self._request.rows_by}

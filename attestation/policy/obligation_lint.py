@@ -117,6 +117,13 @@ def _column(obligation: Obligation, parameter: str = "column") -> str:
     return column_spelled(column_as_written(str(obligation.parameters.get(parameter, ""))))
 
 
+def _grouping(obligation: Obligation) -> list[str]:
+    """The columns of `column` or `columns`, as the classification names them."""
+    if "column" in obligation.parameters:
+        return [_column(obligation)]
+    return list(map(column_spelled, columns_of(obligation.parameters)))
+
+
 def count_doubt(
     obligation: Obligation, counting: Iterable[str], compared: Collection[str]
 ) -> tuple[str, str, str] | None:
@@ -147,8 +154,8 @@ def person_doubt(
         together: all obligations on the table. A column that a list filters is one of persons.
         columns: the known columns of the table, each with its class, or the empty text.
     """
-    group = _column(obligation)
-    counted = (_column(each) for each in together if "distinct" in each.parameters)
+    group = set(_grouping(obligation))
+    counted = (set(_grouping(other)) for other in together if "distinct" in other.parameters)
     if obligation.code != MIN_GROUP_ROWS or not group or group in counted:
         return None
     found = [
@@ -157,8 +164,10 @@ def person_doubt(
         *(name for name in columns if _PERSON_ID.fullmatch(" ".join(words_of(column_as_written(name))))),
         *(name for wanted in _PERSON_CLASSES for name, given in columns.items() if given == wanted),
     ]
-    for name in (name for name in map(column_as_written, found) if column_spelled(name) != group):
-        parameters = f"column={column_in_term(group)}, rows={obligation.parameters['rows']}"
+    for name in (name for name in map(column_as_written, found) if column_spelled(name) not in group):
+        several = obligation.parameters.get("columns")
+        naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
+        parameters = f"{naming}, rows={obligation.parameters['rows']}"
         hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
         said = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
         return "persons_not_counted", f"{said}: {hint} counts persons", hint
@@ -199,7 +208,7 @@ def obliged(written: Iterable[Written], names: PolicyNames) -> Iterator[Obliged]
 
 
 def _grouped(obligation: Obligation, rows_by: str) -> Obligation:
-    if obligation.code != MIN_GROUP_ROWS or "column" in obligation.parameters or not rows_by:
+    if obligation.code != MIN_GROUP_ROWS or _grouping(obligation) or not rows_by:
         return obligation
     return Obligation(code=obligation.code, parameters={**obligation.parameters, "column": rows_by})
 
@@ -231,8 +240,8 @@ def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> I
         return
     position, entry = each.entry
     parameters, listed = each.obligation.parameters, {column.name for column in entry.columns}
-    column = _column(each.obligation)
-    if each.obligation.code == MIN_GROUP_ROWS and not column:
+    grouping = _grouping(each.obligation)
+    if each.obligation.code == MIN_GROUP_ROWS and not grouping:
         what = (
             f"`{entry.pattern}` names no column that groups its rows, so this rule refuses everything there"
         )
@@ -240,7 +249,7 @@ def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> I
         yield "rows_by_unset", what, hint
     for name in (
         name
-        for name in (column, _column(each.obligation, "distinct"))
+        for name in (*grouping, _column(each.obligation, "distinct"))
         if name and listed and name.casefold() not in map(str.casefold, listed)
     ):
         what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"

@@ -145,7 +145,12 @@ def rule_beyond(text: str, edition: Edition) -> str:
     Raises:
         DecodeError: as `compile_rules`.
     """
-    for rule in compile_rules(text).rules if text and edition < Edition.FOURTH else ():
+    for rule in compile_rules(text).rules if text and edition < Edition.FIFTH else ():
+        used = {(term.code, name) for term in rule.effects.obliges for name in term.parameters}
+        for code, name in sorted(used & {("min_group_rows", "columns"), ("fixed", "text")}):
+            return f"the rule {rule.id} uses `{name}` in {code}"
+        if edition >= Edition.FOURTH:
+            continue
         if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews", "input_vouched"}:
             return f"the rule {rule.id} reads context.{min(new)}"
         if any(

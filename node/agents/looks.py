@@ -36,6 +36,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Observation, ShareRelease
 from comity.protocol.governance import Credential
 from comity.protocol.spelling import column_as_written
+from comity.protocol.value_obligations import columns_of
 from comity.protocol.verified import is_a
 
 FRESH_S: Final = 60
@@ -138,6 +139,8 @@ def _job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None
     grouped_by = _among(version, *(rule.rows_by for rule in rules), *(each.get("column") for each in terms))[
         :1
     ]
+    several = (_among(version, *columns_of(term)) for term in terms if "columns" in term)
+    grouped_by = max(several, key=len, default=list[str]()) or grouped_by
     indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
     persons = _among(version, *(each.get("distinct") for each in terms), indexed)
     grouped_by = grouped_by or [

@@ -103,7 +103,9 @@ class Table:
         met = [term for term in union(*each_met) if all(term in each for each in each_met)]
         path = self.asset.partition("/")[2]
         terms = list(map(obligation_for_bridge, met))
-        return Opened(self.asset, path, is_own, list(self.versions), terms, self.columns())
+        groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
+        others = [term for term in terms if term not in groups]
+        return Opened(self.asset, path, is_own, list(self.versions), others, self.columns(), groups)
 
     def described(self, permitted: PermittedOutput, realm: str) -> Described | None:
         """The table as the runner needs it to find types. Replaced columns are left out: their types change."""

@@ -64,6 +64,7 @@ class Opened(msgspec.Struct, frozen=True):
         asset: the whole id. `path` is its name at its writer.
         met: the obligations under which all of these versions were made.
         columns: the columns that the records name.
+        met_groups: as `met`, for groups over several columns. A runner of an earlier release would skip them in `met`.
     """
 
     asset: str
@@ -72,6 +73,7 @@ class Opened(msgspec.Struct, frozen=True):
     partitions: list[str]
     met: list[TermForm]
     columns: list[str] = []
+    met_groups: list[TermForm] = []
 
 
 class Permitted(msgspec.Struct, frozen=True):

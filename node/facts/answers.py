@@ -27,6 +27,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.code import ASSETS_TOLD_MAX, needs_told
 from comity.node.facts.declined import declined, declined_causes
 from comity.node.facts.evidence import is_aging
@@ -211,7 +212,9 @@ def claimed_outputs(
         group, claim = permitted.group, permitted.claim
         columns = list(map(column_as_written, permitted.columns_kept()))
         keys = b"".join(sorted(permitted.keys_withheld()))
-        obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
+        obligations = [
+            each for each in keyed_obligations(permitted) if not keys or each.code != WITHOUT_CLASS
+        ]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
         copied = [column_as_written(name) for note in group.column_notes for name in note.copy_of]
         plain = exempt_names(governance, group.asset) if governance is not None and keys else []

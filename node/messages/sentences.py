@@ -13,7 +13,7 @@ from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.messages.catalogue import CausePage, page_for
 from comity.node.messages.escaping import visible_word, word
 from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS, in_words
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words
 
 Parameters = Mapping[str, ParameterForm]
 
@@ -83,6 +83,8 @@ def obligation_sentence(code: str, parameters: Parameters) -> str:
     page, parameters = page_for(code, "obligation"), with_columns_as_written(parameters)
     if code in VALUE_OBLIGATIONS:
         return visible_word(in_words(code, parameters))
+    if code == "min_group_rows" and "columns" in parameters:
+        parameters = {**parameters, "column": " and ".join(columns_of(parameters))}
     if code == "min_group_rows" and "distinct" in parameters:
         return _filled("leave out groups of fewer than {rows} persons ({distinct}) by {column}", parameters)
     return _filled(page.sentence, parameters) if page else ""

@@ -25,6 +25,7 @@ from comity.node.core.core import Core
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.crossed import crossed_into
 from comity.node.core.reach import OUT
+from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.revocations import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
 from comity.node.messages.vouchers import vouched_rows
@@ -281,7 +282,7 @@ def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
         **how,
         "mode": str(permitted.claim.mode),
         "columns_withheld": withheld,
-        "obligations": [plain_term(obligation_form(each)) for each in permitted.claim.obligations],
+        "obligations": [plain_term(obligation_form(each)) for each in keyed_obligations(permitted)],
     }
 
 

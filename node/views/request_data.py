@@ -12,6 +12,7 @@ from comity.attestation.judgement.following import labels_of
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
+from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.views import request_words as words
 from comity.protocol.column_classes import PLAIN, classes_withheld, keys_of
 from comity.protocol.execution import Actuation, Intent, ItemClass
@@ -64,8 +65,11 @@ def data_written(
 ) -> Data:
     """One output. If it declares no columns, it may have each column that is read and not withheld."""
     data = data_of(governance, group.asset, state, permitted.columns_kept() if permitted else group.columns)
-    terms = permitted.claim.obligations if permitted else ()
-    named = (name for each in terms if each.code in REPLACEMENTS for name in columns_of(each.parameters))
+    terms = keyed_obligations(permitted) if permitted else []
+    names = [column_as_written(name) for table in (*read, data) for name, _ in table.columns]
+    named = (
+        name for each in terms if each.code in REPLACEMENTS for name in columns_of(each.parameters, names)
+    )
     data = replace(data, replaced=frozenset(named))
     if group.columns:
         return data

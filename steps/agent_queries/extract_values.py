@@ -106,10 +106,10 @@ def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> 
         (_list_of(term, values), any_case(name))
         for term in permitted.obligations
         if term.code in LISTS
-        for name in columns_of(term.parameters)
+        for name in columns_of(term.parameters, columns)
     }
     table = Served(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
-    changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
+    changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
     kinds = {any_case(each.column): str(each.amount) for each in changes if each.code == PSEUDONYM}
     earlier = [replace(each, lists=()) for each in values.replaced() if each.code == PSEUDONYM]
     found, keys = set[Replaced](), set[str]()
@@ -168,7 +168,10 @@ class Result:
         Raises:
             UnwritableError: `obligation_column_invalid`.
         """
-        changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
+        changes = changes_in(
+            (term for term in permitted.obligations if term.code not in CONDITIONS),
+            sorted(set(self.sources).union(*self.sources.values())),
+        )
         replaced = replaced_names(self.sources, permitted)
         others = [name for name in permitted.allowed(self.sources) if name not in replaced]
         for change in changes:
@@ -204,13 +207,13 @@ class Result:
         terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
         for term in permitted.obligations:
             is_met = term.code in LISTS and _list_of(term, values) in met
-            for change in changes_in([term]) if term.code in LISTS else ():
+            for change in changes_in([term], self.sources) if term.code in LISTS else ():
                 self._require_read(change, _texts(result, change), of_agents=is_met)
             if is_met:
                 # Rows without a value are still left out.
                 lists[""] = ListedValues(b"", b"")
             terms.append(TermForm(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
-        for change in changes_in(permitted.obligations):
+        for change in changes_in(permitted.obligations, self.sources):
             if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
                 texts = _texts(result, change)
                 if any(map(is_pseudonym, texts)) and stays(change, values):

@@ -17,7 +17,14 @@ from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
 from comity.protocol.sealing import Heading
 from comity.protocol.spelling import assets_as_written
-from comity.protocol.value_obligations import LISTS, PSEUDONYM, REPLACEMENTS, VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import (
+    LISTS,
+    PSEUDONYM,
+    REPLACEMENTS,
+    VALUE_OBLIGATIONS,
+    columns_of,
+    for_columns,
+)
 from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
@@ -97,7 +104,7 @@ def fill(
             values = iter([_joined(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
-            kept = _restricted(value, output.permitted, table.met)
+            kept = _restricted(value, output.permitted, [*table.met, *table.met_groups])
             with Path(files[-1]).open("xb") as file:
                 write_parquet(types.written(kept), file)
         types.finish(files)
@@ -171,17 +178,34 @@ def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm])
         # Many databases return names in capitals.
         names = as_permitted(value.column_names, permitted.columns, any_case)
         value = value if names == value.column_names else value.rename_columns(names)
-    done = [
-        (each.code, each.parameters)
-        for each in met
-        if each.code not in VALUE_OBLIGATIONS
-        and not named(value.schema.names, str(each.parameters.get("column")))
+    counted = [(term.code, term.parameters) for term in met if term.code not in VALUE_OBLIGATIONS]
+    left = [
+        part
+        for term in still_to_meet(permitted)
+        for part in (_within(term, value.schema.names) if (term.code, term.parameters) in counted else [term])
     ]
-    left = [each for each in still_to_meet(permitted) if (each.code, each.parameters) not in done]
+    met = [
+        *met,
+        *(
+            part
+            for term in met
+            if term.code not in VALUE_OBLIGATIONS
+            for part in _within(term, value.schema.names)
+        ),
+    ]
     same = [(each.code, each.parameters) for each in met if each.code not in LISTS]
     if all(each.code in REPLACEMENTS or (each.code, each.parameters) in same for each in left):
         left = [each for each in left if "distinct" not in each.parameters]
     return restricted(value, replace(permitted, obligations=left)).table
+
+
+def _within(term: TermForm, names: Sequence[str]) -> list[TermForm]:
+    """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
+    columns = columns_of(term.parameters)
+    shown = [column for column in columns if named(names, column)]
+    if shown == columns:
+        return [term]
+    return [replace(term, parameters=parameters) for parameters in for_columns(term.parameters, shown)]
 
 
 def _measured(files: Sequence[str]) -> Measured:

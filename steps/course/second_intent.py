@@ -9,7 +9,7 @@ from typing import Final
 from comity.node.client import InputForm, NodeError, PermittedOutput, StepAnswer, StepForm
 from comity.node.client.column_forms import ColumnCopy
 from comity.protocol.spelling import asset_spelled
-from comity.protocol.value_obligations import columns_of
+from comity.protocol.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
 from comity.steps.course import asking
 from comity.steps.course.comparing import copy_causes
 from comity.steps.course.errors import WriteRefused
@@ -97,9 +97,13 @@ def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
 
 
 def _demands(output: PermittedOutput) -> set[tuple[object, ...]]:
-    """Each obligation with its parameters, once for each of its columns."""
-    return {
-        (term.code, column, *sorted(pair for pair in term.parameters.items() if pair[0] != "columns"))
-        for term in output.obligations
-        for column in columns_of(term.parameters) or [""]
-    }
+    """Each obligation with its parameters. An obligation about values counts once for each column or key."""
+    from comity.steps.engines.classes import keys_in
+
+    demands = set[tuple[object, ...]]()
+    for term in output.obligations:
+        split = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
+        manner = sorted(pair for pair in term.parameters.items() if pair[0] not in split)
+        parts = columns_of(term.parameters) or keys_in(str(term.parameters.get(CLASS_KEYS, "")))
+        demands.update((term.code, part, *manner) for part in parts or [""])
+    return demands

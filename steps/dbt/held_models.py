@@ -257,7 +257,9 @@ def _withhold(model: Model, permitted: PermittedOutput) -> str:
     relation = BuiltRelation(model)
     filled, removal = relation.filled(relation.names), ""
     # Small groups can only be found by columns that have values.
-    obligations = [obliged for obliged in groups_for(relation.names, permitted) if obliged.column in filled]
+    obligations = [
+        shown for obliged in groups_for(relation.names, permitted) if (shown := obliged.within(filled))
+    ]
     if obligations:
         removal = f"delete from {model.name} as comity_old"
         rows = f"(select {model.row_id} as comity_row, * from {model.name})"

@@ -13,7 +13,7 @@ from typing import Final
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change
+from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
 from comity.steps.engines.port import Computed, Engine
 from comity.steps.permits.names import (
     allowed_names,
@@ -32,7 +32,6 @@ from comity.steps.permits.obligations import (
     Obliged,
     Restricted,
     all_obliged,
-    changes_in,
     endless,
     no_numbers,
     person_columns,
@@ -90,7 +89,7 @@ def narrowed(
     names, groups = list(types), groups_for(list(types), permitted)
     require_columns(names, groups)
     withheld = withheld_columns(engine, types, permitted)
-    needed = set(names).difference(withheld).union(group.column for group in groups)
+    needed = set(names).difference(withheld).union(*(group.grouping for group in groups))
     changes = changes_for(names, permitted, needed)
     conditions = [each for each in changes if each.code in CONDITIONS]
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
@@ -157,10 +156,17 @@ def _require_real_values(
 
 def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
-    conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
-    obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
-    codes = ", ".join(dict.fromkeys(each.code for each in obligations))
-    names = ", ".join(dict.fromkeys(each.column for each in obligations))
+    filters = [
+        (term.code, name)
+        for term in permitted.obligations
+        if term.code in CONDITIONS
+        for name in columns_of(term.parameters) or [f"class {term.parameters['class']}"]
+    ]
+    filters += [
+        (obliged.code, name) for obliged in all_obliged(permitted.obligations) for name in obliged.grouping
+    ]
+    codes = ", ".join(dict.fromkeys(code for code, _ in filters))
+    names = ", ".join(dict.fromkeys(name for _, name in filters))
     return Restricted(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
 
 
@@ -303,19 +309,24 @@ def _require_numbers(
 
 def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged, persons: Mapping[str, str]) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
-    column, kind = _column(engine, obliged.column), engine.kind(types[obliged.column])
-    text = engine.cast(column, "text")
     if obliged.code == MIN_COUNT:
+        column = _column(engine, obliged.column)
         number = f"cast({column} as integer)" if types[obliged.column].lower() == "boolean" else column
         # A missing number is no proof that it is enough. Engines take NaN for the largest number.
         most = engine.cast("'infinity'", "fraction")
         test = f"{engine.cast(number, 'fraction')} between {obliged.least} and {most}"
     else:
-        # A collation may take `ab` and `AB` for one text. Every engine has MD5, which tells them apart.
-        group = f"md5({text}), {column}" if kind == "text" else column
-        # A row without a value is in no group. NaN counts as a missing value.
-        test = f"count({column}) over (partition by {group}) >= {obliged.least}"
-        test += f" and lower({text}) <> 'nan'" if kind == "fraction" else ""
+        keys, tests = list[str](), list[str]()
+        for name in obliged.grouping:
+            column, kind = _column(engine, name), engine.kind(types[name])
+            text = engine.cast(column, "text")
+            # A collation may take `ab` and `AB` for one text. Every engine has MD5, which tells them apart.
+            keys.append(f"md5({text}), {column}" if kind == "text" else column)
+            # A row without a value is in no group. NaN counts as a missing value.
+            tests += [f"lower({text}) <> 'nan'"] if kind == "fraction" else []
+        group = ", ".join(keys)
+        counts = (f"count({_column(engine, name)}) over (partition by {group})" for name in obliged.grouping)
+        test = " and ".join([*(f"{count} >= {obliged.least}" for count in counts), *tests])
         if obliged.distinct:
             # Few engines count distinct values in a window. A value's ranks from both ends add up to one more.
             person, over = _column(engine, persons[obliged.distinct]), f"over (partition by {group}"

@@ -137,15 +137,15 @@ class LakeOutput:
     def require_none_flagged(self, whole: Any) -> None:
         """Check that a merge filters out no row that has an old one. That would stay, as if nobody had flagged it."""
         lake, keys = self._before, list(self._mode.merge_on) if self._mode else []
-        flags = [
-            each for each in changes_in(self._held.permitted.obligations) if each.code == WITHOUT_FLAGGED
-        ]
+        flags = [term for term in self._held.permitted.obligations if term.code == WITHOUT_FLAGGED]
         if lake is None or not (self._old and keys and flags):
             return
         if is_reader(whole) or (seen := seen_in(whole)) is None:
             raise unwritable(NOT_ENFORCEABLE, "a merge under a flag needs a table that can be read twice")
         old = lake.table(keys)
-        for flag, name in ((each, name) for each in flags for name in named(seen.names, each.column)):
+        for flag, name in (
+            (each, name) for each in changes_in(flags, seen.names) for name in named(seen.names, each.column)
+        ):
             for new in seen.parts(list(dict.fromkeys([*keys, name]))):
                 rows = (
                     new.select(keys).cast(old.schema).append_column("", pa.array(range(len(new)), pa.int64()))

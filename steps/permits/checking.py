@@ -18,6 +18,7 @@ from comity.steps.permits.names import (
     groups_for,
     named,
     replaced_names,
+    require_classes,
     require_columns,
 )
 from comity.steps.permits.nested_fields import require_flat
@@ -151,7 +152,11 @@ def _require_changed(result: Result, allowed: Mapping[str, str], permitted: Perm
         # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
         unlike = {*map(any_case, replaced), *(each.column for each in values.replaced())}
         values = replace(values, earlier={})
-        for change in (each for each in changes_in(permitted.obligations) if each.code in CONDITIONS):
+        names = [*result.names, *result.withheld]
+        require_classes(
+            names, permitted, "the stored table", "let the IO manager replace the table, or use partitions"
+        )
+        for change in (each for each in changes_in(permitted.obligations, names) if each.code in CONDITIONS):
             _require_shown(
                 change, is_shown=bool(named(allowed, change.column)) and any_case(change.column) not in unlike
             )
@@ -170,13 +175,19 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
     for obliged in groups_for(result.names, permitted):
         seen = obliged if obliged.distinct in real else replace(obliged, distinct="")
         if result.rows == "older":
-            _require_shown(obliged, is_shown=obliged.column in allowed)
+            for name in obliged.grouping:
+                _require_shown(obliged.grouped_by([name]), is_shown=name in allowed)
             _require_shown(replace(obliged, column=obliged.distinct), is_shown=seen == obliged)
-        elif result.rows != "added_to" and keeps(permitted, obliged.column):
-            require_columns(result.names, [obliged if result.rows == "written" else seen])
-        if obliged.column in allowed and (rows := result.too_few(seen)):
-            said = f"{result.what} has rows that the permit leaves out, by {obliged.code} of {obliged.column!r}: {rows}"
-            raise unwritable("staged_rows_not_permitted", said, column=obliged.column)
+        elif result.rows != "added_to" and (
+            kept := seen.within([name for name in seen.grouping if keeps(permitted, name)])
+        ):
+            require_columns(result.names, [obliged if result.rows == "written" else kept])
+        if (shown := seen.within(allowed)) and (rows := result.too_few(shown)):
+            columns = ", ".join(map(repr, shown.grouping))
+            said = (
+                f"{result.what} has rows that the permit leaves out, by {obliged.code} of {columns}: {rows}"
+            )
+            raise unwritable("staged_rows_not_permitted", said, column=shown.column)
 
 
 def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:

@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.protocol.column_classes import stems
-from comity.protocol.value_obligations import CONDITIONS, Change
+from comity.protocol.value_obligations import CLASS_KEYS, CONDITIONS, Change, columns_of
 from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, strictest, unfit
 from comity.steps.tables.formats import unwritable
 
@@ -51,9 +52,9 @@ def allowed_names(
 def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[Obliged]:
     """The obligations about groups and counts, for each column of a table that they name. Others keep their names."""
     return strictest(
-        replace(obliged, column=column, distinct=distinct)
+        replace(obliged.grouped_by(grouping), distinct=distinct)
         for obliged in all_obliged(permitted.obligations)
-        for column in named(names, obliged.column) or [obliged.column]
+        for grouping in product(*(named(names, column) or [column] for column in obliged.grouping))
         for distinct in named(filter(None, names), obliged.distinct) or [obliged.distinct]
     )
 
@@ -66,7 +67,9 @@ def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> N
     """
     for each, column in ((one, name) for one in obligations for name in one.columns if name not in names):
         cure = "add it. Comity counts by it before it withholds it"
-        asks = f"asks for {each.code} of" if column == each.column else "counts the persons of each group by"
+        asks = (
+            f"asks for {each.code} of" if column in each.grouping else "counts the persons of each group by"
+        )
         said = f"the permit {asks} {column!r}, and the table has no such column: {cure}"
         raise unwritable("obligation_column_missing", said, column=column)
 
@@ -78,7 +81,7 @@ def named(names: Iterable[str], column: str) -> list[str]:
 
 def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> list[Change]:
     """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
-    changes = changes_in(permitted.obligations)
+    changes = changes_in(permitted.obligations, names)
     return [replace(each, column=name) for each in changes for name in named(names, each.column)]
 
 
@@ -87,15 +90,27 @@ def replaced_names(names: Collection[str], permitted: PermittedOutput) -> set[st
     return {each.column for each in changes_of_columns(names, permitted) if each.code not in CONDITIONS}
 
 
+def require_classes(names: Collection[str], permitted: PermittedOutput, what: str, cure: str) -> None:
+    """Check that each condition for a class has a column. Raises: UnwritableError: `obligation_column_missing`."""
+    for term in (term for term in permitted.obligations if term.code in CONDITIONS):
+        if CLASS_KEYS in term.parameters and not columns_of(term.parameters, names):
+            asked = f"the permit asks for {term.code} of the class {term.parameters['class']}"
+            raise unwritable(
+                "obligation_column_missing", f"{asked}, and {what} has no column of this class: {cure}"
+            )
+
+
 def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Collection[str]) -> list[Change]:
     """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
 
     If the permit lists no columns, a value could get through under another name. So a replaced column has to be there,
     or a known copy of it, and without the unknown copy that a join makes: a real value beside a pseudonym undoes it.
+    A class follows its copies, so a replacement for a class needs no column.
 
     Raises:
         UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
     """
+    require_classes(names, permitted, "the table", "return the table with that column")
     replaced = replaced_names(names, permitted)
     for change in changes_in(permitted.obligations):
         is_open = change.code not in CONDITIONS and not permitted.columns

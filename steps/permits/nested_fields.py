@@ -8,6 +8,7 @@ from typing import Final
 
 from comity.node.client import PermittedOutput
 from comity.steps.permits.names import Folded, allowed_names, any_case
+from comity.steps.permits.obligations import replaces_class
 from comity.steps.tables.formats import unwritable
 
 NESTED: Final = "__"
@@ -22,8 +23,8 @@ _SAME_FIELD: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
 
 
 def unrestrictable(nested: Iterable[str], permitted: PermittedOutput) -> list[str]:
-    """Those of some columns with named fields that a permit cannot allow: all, if it withholds columns."""
-    return [] if permitted.all_columns else list(nested)
+    """The columns with named fields that a permit cannot allow: all, if it withholds columns or replaces a class."""
+    return [] if permitted.all_columns and not replaces_class(permitted) else list(nested)
 
 
 def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:

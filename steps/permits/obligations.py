@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
 from comity.protocol.errors import DecodeError
-from comity.protocol.value_obligations import CONDITIONS, VALUE_OBLIGATIONS, Change, changes_of
+from comity.protocol.value_obligations import (
+    CLASS_KEYS,
+    CONDITIONS,
+    REPLACEMENTS,
+    VALUE_OBLIGATIONS,
+    Change,
+    changes_of,
+    columns_of,
+)
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -23,7 +31,7 @@ PASSES_MAX: Final = 64
 """Most passes over the groups. Removing a group of one column can make a group of another column too small."""
 
 MIN_GROUP_ROWS: Final = "min_group_rows"
-"""Obligation: every group of rows that share a value of `column` has at least `rows` rows, or so many persons."""
+"""Obligation: every group of rows with equal `column` or `columns` has at least `rows` rows, or so many persons."""
 MIN_COUNT: Final = "min_count"
 """Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
 _LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
@@ -57,17 +65,32 @@ class Obliged:
 
     Attributes:
         distinct: the column that names the person of each row; empty if rows are counted.
+        further: the columns that form the groups together with `column`.
     """
 
     code: str
     column: str
     least: int
     distinct: str = ""
+    further: tuple[str, ...] = ()
+
+    @property
+    def grouping(self) -> tuple[str, ...]:
+        return (self.column, *self.further)
+
+    def grouped_by(self, columns: Iterable[str]) -> Obliged:
+        first, *further = dict.fromkeys(columns)
+        return replace(self, column=first, further=tuple(further))
+
+    def within(self, names: Collection[str]) -> Obliged | None:
+        """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
+        shown = [name for name in self.grouping if name in names]
+        return self.grouped_by(shown) if shown else None
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [self.column, self.distinct] if self.distinct else [self.column]
+        return [*self.grouping, self.distinct] if self.distinct else [*self.grouping]
 
 
 def person_columns(obligations: Iterable[Obliged]) -> dict[str, str]:
@@ -84,6 +107,11 @@ def withholds(permitted: PermittedOutput) -> bool:
 def changes_values(permitted: PermittedOutput) -> bool:
     """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
     return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+
+
+def replaces_class(permitted: PermittedOutput) -> bool:
+    """Whether a permit replaces all columns of a class, whichever a table has."""
+    return any(term.code in REPLACEMENTS and CLASS_KEYS in term.parameters for term in permitted.obligations)
 
 
 def counts_persons(permitted: PermittedOutput) -> bool:
@@ -108,9 +136,10 @@ def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
     The permit withholds that column, or replaces the persons in it.
     """
     terms = permitted.obligations if counts_persons(permitted) else ()
-    replaced = {each.column.casefold() for each in changes_in(terms) if each.code not in CONDITIONS}
+    persons = person_columns(all_obliged(terms))
+    replaced = {each.column.casefold() for each in changes_in(terms, persons) if each.code not in CONDITIONS}
     return [
-        replace(each, column=name)
+        each.grouped_by([name])
         for each in all_obliged(permitted.obligations)
         for name in each.columns
         if not keeps(permitted, name) or (name == each.distinct and name.casefold() in replaced)
@@ -151,14 +180,14 @@ def require_alike(permitted: Sequence[PermittedOutput]) -> None:
         raise unwritable("partitions_not_mapped", message)
 
 
-def changes_in(terms: Iterable[TermForm]) -> list[Change]:
-    """The conditions and replacements among the obligations of a permit.
+def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[Change]:
+    """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
 
     Raises:
         UnwritableError: `obligation_invalid`.
     """
     try:
-        return changes_of((term.code, term.parameters) for term in terms)
+        return changes_of(((term.code, term.parameters) for term in terms), names)
     except DecodeError as exc:
         raise unwritable("obligation_invalid", str(exc)) from exc
 
@@ -185,7 +214,7 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
 
 def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
     """The obligation with the largest number, among those for the same columns."""
-    largest = {(obliged.code, *obliged.columns): obliged for obliged in sorted(obligations)}
+    largest = {(obliged.code, obliged.grouping, obliged.distinct): obliged for obliged in sorted(obligations)}
     return sorted(largest.values())
 
 
@@ -197,14 +226,19 @@ def _obliged(term: TermForm) -> Obliged:
             f"the permit asks for {term.code}, which this version cannot do",
             obligation=term.code,
         )
-    column, least = term.parameters.get("column"), term.parameters.get(number)
+    naming = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
+    column, least = term.parameters.get(naming), term.parameters.get(number)
     distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
-    known = {"column", number, "distinct"} if distinct else {"column", number}
+    known = {naming, number, "distinct"} if distinct else {naming, number}
     if set(term.parameters) != known or not isinstance(column, str) or not isinstance(distinct, str):
         raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
         raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
-    return Obliged(term.code, column, least, distinct)
+    if naming == "columns" and not all(column.split("|")):
+        raise unwritable(
+            "obligation_invalid", f"{term.code} has an empty name in `columns`: correct the rule"
+        )
+    return Obliged(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
 
 
 def endless() -> UnwritableError:

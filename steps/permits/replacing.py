@@ -67,7 +67,7 @@ class Changing:
     def __init__(
         self, permitted: PermittedOutput, names: Sequence[str], groups: Sequence[Obliged] = ()
     ) -> None:
-        self._groups, grouped = groups, (each.column for each in groups)
+        self._groups, grouped = groups, (name for group in groups for name in group.grouping)
         self.changes = changes_for(names, permitted, {*permitted.allowed(names), *grouped})
         self.conditions = [each for each in self.changes if each.code in CONDITIONS]
         self._values = (permitted.values or PermitValues()).of(permitted.asset)
@@ -159,7 +159,9 @@ def fixed_value(kind: Any, change: Change) -> Any:
             return pa.array([Decimal(change.amount) if pa.types.is_decimal(kind) else change.amount], kind)[0]
         except (pa.ArrowException, OverflowError):
             pass
-    advice = "Convert the column to strings, or remove `value=` from the rule to mask it with nulls"
+    advice = (
+        "Convert the column to strings, or remove `value=` or `text=` from the rule to mask it with nulls"
+    )
     raise unfit(change, f"its type {kind} cannot hold {change.amount}. {advice}")
 
 
@@ -488,7 +490,8 @@ def meets(column: Any, change: Change, values: PermitValues) -> bool:
             again = [subject_text(value) for value in replaced(distinct, change, PermitValues()).to_pylist()]
             return pa.array([one == other for one, other in zip(texts, again, strict=True)], pa.bool_())
         if change.code == FIXED:
-            return pa.array([text == str(change.amount) for text in texts], pa.bool_())
+            mask = subject_text(str(change.amount))
+            return pa.array([text == mask for text in texts], pa.bool_())
         return pa.array([text == "" or bool(_PSEUDONYM.fullmatch(text or "")) for text in texts], pa.bool_())
 
     if change.code in CONDITIONS:

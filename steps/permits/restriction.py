@@ -21,7 +21,7 @@ from comity.node.client import PermittedOutput, WithheldForm
 from comity.protocol.spelling import with_article
 from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.permits import same_kind
-from comity.steps.permits.names import changes_of_columns, groups_for, require_columns
+from comity.steps.permits.names import changes_of_columns, groups_for, replaced_names, require_columns
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
@@ -31,6 +31,7 @@ from comity.steps.permits.obligations import (
     endless,
     no_numbers,
     person_columns,
+    replaces_class,
     withholds,
 )
 from comity.steps.permits.obligations import Restricted as Restricted  # noqa: PLC0414
@@ -92,7 +93,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 @shows_no_value
 def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
-    names, dropped = None, list[str]()
+    dropped = list[str]()
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
@@ -111,7 +112,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     table = arrow_table(value)
     obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
-    changing = Changing(permitted, names or table.column_names, obligations)
+    changing = Changing(permitted, [*table.column_names, *dropped], obligations)
     table = changing(table)
     groups = counted([table], obligations)
     table, gone = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
@@ -178,6 +179,9 @@ def _within_columns(
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
         require_flat(chain(nested_columns(table.schema), _json_with(table, [*dropped, *gone])), permitted)
+    if replaces_class(permitted):
+        replaced = replaced_names(table.column_names, permitted)
+        require_flat(chain(nested_columns(table.schema), _json_with(table, sorted(replaced))), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone
@@ -208,6 +212,8 @@ class Groups:
         self._persons = list(person_columns(obligations).values())
         # By column, the values whose rows stay. A column of which all rows stay is missing.
         self._allowed: dict[str, Any] = {}
+        # By several columns, the combinations of these values whose rows stay.
+        self._combinations: dict[tuple[str, ...], Any] = {}
 
     @shows_no_value
     def add(self, table: Table) -> None:
@@ -245,6 +251,8 @@ class Groups:
         if not kept.all():
             stay = table.filter(pa.array(kept))
             self._allowed = {column: pc.unique(stay.column(column)) for column in self._columns}
+            several = (obliged.grouping for obliged in self.obligations if obliged.further and stay.num_rows)
+            self._combinations = {columns: pc.unique(self._combined(stay, columns)) for columns in several}
 
     @shows_no_value
     def kept(self, table: Table) -> Table:
@@ -254,7 +262,14 @@ class Groups:
             table = table.filter(pa.array(~low)) if low.any() else table
         for column, values in self._allowed.items():
             table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
+        for columns, values in self._combinations.items():
+            table = table.filter(pc.is_in(self._combined(table, columns), value_set=values))
         return table
+
+    def _combined(self, table: Table, columns: Sequence[str]) -> Any:
+        """A text for each row's values in some columns, from their places among the values that stay."""
+        places = (pc.index_in(_group_values(table.column(name)), self._allowed[name]) for name in columns)
+        return pc.binary_join_element_wise(*(place.cast(pa.string()) for place in places), " ")
 
     def without_persons(self, table: Table) -> Table:
         """A batch without the columns of `with_persons`."""
@@ -262,7 +277,7 @@ class Groups:
 
     @property
     def _columns(self) -> list[str]:
-        return sorted({each.column for each in self._of(MIN_GROUP_ROWS)})
+        return sorted({name for obliged in self._of(MIN_GROUP_ROWS) for name in obliged.grouping})
 
     def _of(self, code: str) -> list[Obliged]:
         return [each for each in self.obligations if each.code == code]
@@ -298,13 +313,13 @@ def _keep_large_groups(
         rows: how many rows each row of the table stands for.
     """
     obliged = [each for each in obligations if each.code == MIN_GROUP_ROWS]
-    groups = {each.column: _group_codes(table.column(each.column)) for each in obliged}
+    groups = {each.grouping: _group_codes(table, each.grouping) for each in obliged}
     persons = {name: _codes(table.column(counted))[0] for name, counted in person_columns(obliged).items()}
-    taken: dict[str, Any] = {column: np.zeros_like(kept) for column in groups}
+    taken: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
     for _ in range(PASSES_MAX):
         before = int(kept.sum())
         for each in obliged:
-            codes, values = groups[each.column]
+            codes, values = groups[each.grouping]
             here = kept & (codes >= 0)
             if each.distinct:
                 here &= persons[each.distinct] >= 0
@@ -313,7 +328,7 @@ def _keep_large_groups(
             else:
                 counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)
             small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < each.least))
-            taken[each.column] |= small
+            taken[each.grouping] |= small
             kept &= ~small
         if int(kept.sum()) == before:
             break
@@ -321,10 +336,13 @@ def _keep_large_groups(
         raise endless()
     return [
         WithheldForm(
-            MIN_GROUP_ROWS, column, int(rows[taken[column]].sum()), _named(codes[taken[column]], values)
+            MIN_GROUP_ROWS,
+            ", ".join(columns),
+            int(rows[taken[columns]].sum()),
+            _named(codes[taken[columns]], values),
         )
-        for column, (codes, values) in groups.items()
-        if taken[column].any()
+        for columns, (codes, values) in groups.items()
+        if taken[columns].any()
     ]
 
 
@@ -336,14 +354,22 @@ def numbers_in(column: Any, name: str) -> Any:
         raise no_numbers(name) from None
 
 
-def _group_codes(column: Any) -> tuple[Any, list[str]]:
-    """A column's groups: the index of each row's value, -1 for none, and the values."""
-    codes, values = _codes(column)
-    return codes, [_text(value) for value in values.to_pylist()]
+def _group_codes(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
+    """The groups by some columns: the index of each row's group, -1 if a value is missing, and the groups' values."""
+    codes, values = _codes(table.column(columns[-1]))
+    texts = [_text(value) for value in values.to_pylist()]
+    if len(columns) == 1:
+        return codes, texts
+    outer, labels = _group_codes(table, columns[:-1])
+    pairs = pa.array(outer * len(texts) + codes, mask=(outer < 0) | (codes < 0))
+    codes, values = _codes(pa.chunked_array([pairs]))
+    return codes, [
+        f"{labels[pair // len(texts)]} / {texts[pair % len(texts)]}" for pair in values.to_pylist()
+    ]
 
 
 def _codes(column: Any) -> tuple[Any, Any]:
-    """As `_group_codes`, with the values in an array."""
+    """The index of each row's value, -1 for none, and the values in an array."""
     array = _group_values(column).combine_chunks()
     if pa.types.is_null(array.type):
         return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, pa.nulls(0)

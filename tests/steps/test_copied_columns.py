@@ -44,6 +44,9 @@ RULES = (
     NO_NAMES
     + on("own/by_name", MASKED.format("fixed(columns=email, value=hidden)"))
     + on("own/by_class", MASKED.format("pseudonym(class=identifier)"))
+    + on("own/open*", MASKED.format("fixed(class=identifier, text=not_x0020_shown)"))
+    + on("own/hashed*", MASKED.format("pseudonym(class=identifier)"))
+    + on("own/pairs", MASKED.format("min_group_rows(columns=days|sex, rows=3)"))
     + on("own/listed", MASKED.format("pseudonym(columns=email)"))
     + on("out/approved", DEFERRED, APPROVED)
 )
@@ -363,6 +366,84 @@ def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
     assert "@mail.example" not in str(result.all_events)
     assert north.version("out/parent")["actuation"] in north.version("out/child")["inputs"]
     verified(north, "out/child")
+
+
+def test_a_class_is_masked_in_an_output_without_declared_columns(north):
+    export("own/open", lambda table: table.assign(contact=table.email, email_x="other"))
+    assert set(stored("own/open").drop(columns="days").to_numpy().flat) == {"not shown"}
+    for column in ("contact", "email_x", "days"):
+        assert ("was masked" in north.says("why", f"own/open.{column}")) == (column != "days")
+    verified(north, "own/open")
+    export("own/open", lambda table: table[["days"]])
+    assert "without a column of the class identifier to mask" in north.says("why", "own/open")
+
+
+@pytest.mark.usefixtures("north")
+@pytest.mark.parametrize("is_own", [True, False])
+def test_pseudonyms_by_class_are_not_hashed_again(is_own):
+    @dg.asset(key_prefix="own")
+    def hashed(patients: pd.DataFrame) -> pd.DataFrame:
+        return patients
+
+    @dg.asset(key_prefix="own")
+    def hashed_again(hashed: pd.DataFrame) -> pd.DataFrame:
+        return hashed
+
+    manager = GovernedFilesIOManager(base="data") if is_own else dg.FilesystemIOManager(base_dir="data")
+    materialized(manager, hashed, hashed_again)
+    read = stored if is_own else lambda name: pd.read_pickle(f"data/{name}")  # noqa: S301
+    assert read("own/hashed").email.str.startswith("p_").all()
+    assert read("own/hashed").equals(read("own/hashed_again"))
+
+
+def test_a_class_is_masked_in_a_lake(north):
+    deltalake = pytest.importorskip("deltalake")
+
+    def append(table):
+        deltalake.write_deltalake("lake", table, mode="append")
+
+    for _ in range(2):
+        export(comity.Asset("own/open_lake", load=lambda: deltalake.DeltaTable("lake"), save=append))
+    assert set(pd.read_parquet("lake").contact) == {"not shown"}
+    north.says("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
+
+
+@pytest.mark.usefixtures("north")
+def test_a_class_is_masked_in_a_query():
+    with duckdb.connect("engine.duckdb") as engine:
+        engine.from_df(PEOPLE).create("people")
+        asset = comity.Asset("own/open_sql", table=comity.Table("masked", engine))
+        export(asset, lambda _: comity.Query("select * from people"))
+        with pytest.raises(comity.StepRefused, match="contact"):
+            export(asset, lambda _: comity.Query("select upper(email) as contact from people"))
+        assert engine.sql("select distinct email from masked").fetchall() == [("not shown",)]
+
+
+def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
+    with studies() as here:
+        north = here.member(NORTH)
+        for name, column in (("home", "email"), ("study", "days")):
+            entries = {
+                "*/patients": f'health\ncolumn_classes = {{ {name} = ["{column}"] }}',
+                "*/own/**": "internal",
+            }
+            rules = '@id("all") permit(principal, action, resource);' + on(
+                "own/*", MASKED.format(f"pseudonym(class={name})")
+            )
+            here.found(name, [north], policy(entries), rules)
+        working_at(north, tmp_path, monkeypatch)
+        copy("patients", "own/a")
+        copy("own/a", "own/b")
+        assert all(value.startswith("p_") for value in stored("own/a").to_numpy().flat)
+        assert stored("own/a").equals(stored("own/b"))
+        verified(north, "own/b", "--coalition", "study")
+
+
+def test_small_groups_over_two_columns_are_named(north):
+    export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
+    assert len(stored("own/pairs")) == 36
+    assert "fewer than 3 rows by days and sex" in north.says("why", "own/pairs")
+    assert "days, sex  4     5 / f, 6 / m" in north.says("withheld", "own/pairs")
 
 
 def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):

@@ -67,6 +67,13 @@ COUNTED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
         permit("ward day", by_persons("day")),
         {"ward": ["b", "b"], "day": ["x", "x"]},
     ),
+    "persons by two columns": (
+        visits(a=[*"ppqr"], b=[*"pq"]) | {"day": [*"xxyyxy"]},
+        permit(
+            "patient", TermForm("min_group_rows", {"columns": "ward|day", "rows": 2, "distinct": "patient"})
+        ),
+        {"patient": ["q", "r"]},
+    ),
     "persons are missing": ({"ward": ["a", "a"]}, permit("ward"), "obligation_column_missing"),
 }
 """A table, its permit, and the table that may be stored or the code of the refusal."""

@@ -350,7 +350,7 @@ def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
     if not each["column_classes"] and (found["column_stored"] or column in declared):
         out.print("  The records give it no class other than plain.")
     for obligation in output["obligations"]:
-        if column in (name.casefold() for name in columns_of(obligation["parameters"])):
+        if column in (name.casefold() for name in columns_of(obligation["parameters"], [found["column"]])):
             out.print(f"  under the obligation: {term(obligation)}")
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
     if each["classes_withheld"] and not causes_of_classes(causes, each["classes_withheld"]):

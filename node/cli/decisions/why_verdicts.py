@@ -371,11 +371,22 @@ def _effects(
             yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
     for name in classes if not dropped else ():
         yield Effect(f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name])))
-    has = {name.casefold() for name in version["columns"]} if version else set[str]()
+    stored = version["columns"] if version else []
+    has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
             yield Effect("with a row filter", "", _reasons(_obliging(each, causes, obligation, "")))
-        for name in columns_of(obligation["parameters"]) if obligation["code"] in _REPLACED else ():
+        if obligation["code"] not in _REPLACED:
+            continue
+        names = columns_of(obligation["parameters"], stored or [column] * bool(column))
+        if not names and (wanted := obligation["parameters"].get("class")):
+            how = (
+                f"without a column of the class {wanted} to mask"
+                if stored
+                else f"with the class {wanted} {_REPLACED[obligation['code']]}"
+            )
+            yield Effect(how, "", _reasons(_obliging(each, causes, obligation, "")))
+        for name in names:
             reasons = _reasons(_obliging(each, causes, obligation, name))
             if not has or name.casefold() in has:
                 yield Effect(_REPLACED[obligation["code"]], name, reasons)
@@ -388,6 +399,8 @@ def _obliging(
 ) -> list[VoteCause]:
     """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
     asking = [one for one in each["rule_obligations"] if one["code"] == obligation["code"]]
+    if wanted := obligation["parameters"].get("class"):
+        asking = [one for one in asking if one["parameters"].get("class") == wanted]
     names = {column, *(copy["source"] for copy in each.get("column_copies", ()) if copy["column"] == column)}
     naming = [one for one in asking if names.intersection(columns_of(one["parameters"]))]
     by_class = [one for one in asking if "class" in one["parameters"]]

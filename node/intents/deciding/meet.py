@@ -18,7 +18,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
 from comity.node.facts.answers import PERMITTED, UNSETTLED, WITHDRAWN
 from comity.node.messages.terms import cause_form
-from comity.protocol.column_classes import KEY_BYTES, WITHOUT_CLASS
+from comity.protocol.column_classes import KEY_BYTES
 from comity.protocol.execution import Claim, ItemClass
 from comity.protocol.outcome import (
     Cause,
@@ -32,6 +32,7 @@ from comity.protocol.outcome import (
     union,
 )
 from comity.protocol.spelling import column_as_written
+from comity.protocol.value_obligations import LISTS
 
 T = TypeVar("T")
 Place: TypeAlias = tuple[str, str]
@@ -244,8 +245,10 @@ def narrower_claims(
     for _, classes, claims in claimed:
         for claim in claims:
             asset = classes[claim.index].asset
-            # `WITHOUT_CLASS` means something only beside the classes of its own state.
-            shared = tuple(each for each in claim.obligations if each.code != WITHOUT_CLASS)
+            # A class means something only beside its own state. Every record has to name a list, for withdrawals.
+            shared = tuple(
+                each for each in claim.obligations if "class" not in each.parameters or each.code in LISTS
+            )
             obligations[asset] = union(obligations.get(asset, ()), shared)
     for each, classes, claims in claimed:
         narrower = tuple(_narrowed(claim, classes[claim.index], permitted, obligations) for claim in claims)

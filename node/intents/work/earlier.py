@@ -20,6 +20,7 @@ from comity.node.intents.work.replacements import (
     Input,
     Tracer,
     by_input,
+    by_name,
     columns_in,
     lists_applied,
     made_from,
@@ -119,9 +120,6 @@ class StepValues:
             or any(PSEUDONYM in each.policy.rules for core in self._core.coalitions for each in core.policies)
         )
 
-    def _lists(self, asset: str) -> set[tuple[str, str]]:
-        return lists_applied(self._core, self._terms.get(asset, ()), list(self._outputs[asset].read.values()))
-
     def _inputs_of(self, asset: str) -> list[Input]:
         if asset not in self._inputs:
             wanted, terms = self._outputs[asset], self._terms.get(asset, ())
@@ -132,11 +130,13 @@ class StepValues:
     def _planned(self, asset: str) -> Input:
         """An output that the step makes first."""
         name, columns = named_here(self._core, asset), self._outputs[asset].columns
+        names = columns or {column for table in self._inputs_of(asset) for column in table.columns}
+        terms = list(by_name(self._terms.get(asset, ()), sorted(names)))
         new = replacements(
-            self._terms.get(asset, ()),
+            terms,
             replace(self._step, asset=name),
             lambda kind: (self._key_of(kind),),
-            self._lists(asset),
+            lists_applied(self._core, terms, list(self._outputs[asset].read.values())),
         )
         return Input(name, columns, made_from(self._inputs_of(asset), columns or None, new))
 
@@ -144,7 +144,10 @@ class StepValues:
         """The lists of an output: each with its generation, and without."""
         if asset not in self._terms:
             return {}
-        terms = (Obligation(term.code, {**term.parameters, "column": ""}) for term in self._terms[asset])
+        terms = (
+            Obligation(term.code, {"list": term.parameters.get("list", ""), "column": ""})
+            for term in self._terms[asset]
+        )
         read = lists_applied(self._core, terms, list(self._outputs[asset].read.values()))
         return {name: name.rpartition(" ")[0] for name, _ in read}
 

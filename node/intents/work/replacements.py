@@ -17,12 +17,21 @@ from comity.node.client.earlier_values import OLDER_ROWS, Replaced, after, list_
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, crossed_into, together
 from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.class_obligations import keyed_obligations
 from comity.protocol.execution import Actuation, Intent, Permit, Start
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import FIXED, LISTS, OWN, PSEUDONYM, REPLACEMENTS, columns_of
+from comity.protocol.value_obligations import (
+    CLASS_KEYS,
+    FIXED,
+    LISTS,
+    OWN,
+    PSEUDONYM,
+    REPLACEMENTS,
+    columns_of,
+)
 from comity.protocol.verified import VerifiedRecord, only
 from comity.protocol.ways import APART
 
@@ -90,7 +99,22 @@ def obligations_of(core: Core, made: VerifiedRecord[Actuation]) -> tuple[Obligat
     permitted = read_version(made.body, core.holdings.get)
     if permitted is None:
         return tuple(each for each in restrictions_of(made) if each.code in REPLACEMENTS)
-    return permitted.claim.obligations
+    # An obligation for a class stays in the coalition that has asked for it.
+    twins = (read_version(twin.body, other.holdings.get) for other, twin in core.coalitions.twins(core, made))
+    others = (
+        term for twin in twins if twin for term in keyed_obligations(twin) if CLASS_KEYS in term.parameters
+    )
+    names = list(map(column_as_written, made.body.content.columns))
+    return tuple(by_name([*keyed_obligations(permitted), *others], names))
+
+
+def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obligation]:
+    """Yield some obligations, and an obligation for a class again for each of some columns that has the class."""
+    for term in terms:
+        yield term
+        manner = {name: value for name, value in term.parameters.items() if name not in ("class", CLASS_KEYS)}
+        for column in columns_of(term.parameters, names) if CLASS_KEYS in term.parameters else ():
+            yield Obligation(term.code, {**manner, "column": column})
 
 
 def read_for(core: Core, made: VerifiedRecord[Actuation]) -> tuple[list[Held], bool]:

@@ -43,7 +43,7 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
 )
 _GROUPS: Final = {
     "min_count": "min_count(column=persons, least=5)",
-    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward and distinct=patient_id",
+    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward (or several columns) and distinct=patient_id",
 }
 
 

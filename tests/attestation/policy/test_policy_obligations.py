@@ -117,6 +117,20 @@ def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: st
         require_known_rules(BASE + obliging(hint), Edition.THIRD, "policy")
 
 
+@pytest.mark.parametrize(
+    "term", ["min_group_rows(columns=ward|sex, rows=5)", "fixed(columns=sex, text=a_x0020_b)"]
+)
+def test_several_columns_and_any_text_need_the_fifth_edition(term: str) -> None:
+    known = names(AssetRule("*/t", "counts", (ColumnClass("sex", "plain"), ColumnClass("ward", "plain"))))
+    assert found(obliging(term), known) == {}
+    assert list(found(obliging(term.replace("sex", "age")), known)) == ["unknown_column"]
+    for wrong in ("sex|", "sex, column=ward"):
+        assert "obligation_malformed" in found(obliging(term.replace("sex", wrong)), known)
+    require_known_rules(BASE + obliging(term), Edition.FIFTH, "policy")
+    with pytest.raises(ConfigError, match="comity coalition upgrade"):
+        require_known_rules(BASE + obliging(term), Edition.FOURTH, "policy")
+
+
 def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() -> None:
     known, listed = names(), "only_listed(column=k, list=gone, within_days={})"
     assert "obligation_malformed" not in found(obliging(listed.format(0)), known)

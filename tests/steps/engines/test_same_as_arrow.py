@@ -181,6 +181,22 @@ CHAIN = {"comity_stays": [0, 0, 1, 1, 2, 2, 7, 7], "digits": ["0", "1", "1", "2"
 RARE = {
     "collation": ({"any_case": ["ab", "AB", "no", "no"]}, [term("min_group_rows", "any_case", rows=2)]),
     "passes": (CHAIN, [term("min_group_rows", name, rows=2) for name in CHAIN]),
+    "two columns": (
+        {
+            "any_case": ["ab", "AB", *["no"] * 6, None, None],
+            "changed": [1.0] * 4 + [None, math.nan] * 2 + [1.0] * 2,
+        },
+        [TermForm("min_group_rows", {"columns": "changed|any_case", "rows": 2})],
+    ),
+    "a class": (
+        {"v": [True, False], "digits": ["1", "2"]},
+        [
+            TermForm("without_flagged", {"class": "a", "_keys": column_key("v").hex()}),
+            TermForm(
+                "fixed", {"class": "b", "_keys": column_key("digits").hex(), "text": "_x0020_'_x00E4__x005C_"}
+            ),
+        ],
+    ),
     "left out before": (
         {"v": [True, False, False], "changed": [0.5, 1.0, 2.0], "digits": ["x", "1", "2"]},
         [

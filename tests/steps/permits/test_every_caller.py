@@ -16,7 +16,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
-from comity.protocol.column_classes import column_key
+from comity.protocol.column_classes import column_key, key_in_policy
+from comity.protocol.value_obligations import text_in_term
 from comity.steps.agent_queries.extracts import _restricted
 from comity.steps.dbt.held_models import BuiltRelation
 from comity.steps.dbt.narrowing import narrow
@@ -45,6 +46,11 @@ HIDE = TermForm("fixed", {"columns": "email", "value": "x"})
 FLAG = TermForm("without_flagged", {"column": "out"})
 AT_LEAST = TermForm("min_count", {"column": "patients", "least": 5})
 BY_WARD, BY_DAY = (TermForm("min_group_rows", {"column": name, "rows": 2}) for name in ("ward", "day"))
+BY_BOTH = TermForm("min_group_rows", {"columns": "ward|the_x0020_day", "rows": 2})
+PAIRS = {"ward": [*"xxyyxyxx"], "The day": [1, 1, 2, 2, 2, 1, None, None]}
+MASK = " n/ä, (😀) _x0041_"
+HIDE_CLASS = TermForm("fixed", {"class": "personal", "_keys": key_in_policy("*email").hex(), "value": "x"})
+FLAG_CLASS = TermForm("without_flagged", {"class": "opt_out", "_keys": column_key("out").hex()})
 
 
 def permit(columns: str, *obligations: TermForm) -> PermittedOutput:
@@ -90,6 +96,26 @@ APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "many passes": (chain(50), permit("ward day", BY_WARD, BY_DAY), {"ward": ["w"] * 2, "day": ["d"] * 2}),
     "too many passes": (chain(300), permit("ward day", BY_WARD, BY_DAY), "obligation_unmet"),
     "nothing left": ({"id": ["a"]}, permit("ward"), "columns_none_permitted"),
+    "two columns": (PAIRS | {"id": [*"aaaabbbb"]}, permit("id", BY_BOTH), {"id": [*"aaaa"]}),
+    "two columns, no group": ({"ward": [*"xx"], "the day": [1, 2]}, permit("ward", BY_BOTH), {"ward": []}),
+    "two columns, one missing": ({"ward": [*"xx"]}, permit("", BY_BOTH), "obligation_column_missing"),
+    "any text": (
+        {"a": ["e"]},
+        permit("a", TermForm("fixed", {"columns": "a", "text": text_in_term(MASK)})),
+        {"a": [MASK]},
+    ),
+    "half a character": (
+        {"a": [1]},
+        permit("a", TermForm("fixed", {"columns": "a", "text": "_xD800_"})),
+        "obligation_invalid",
+    ),
+    "classes": (
+        {"workEmail_x": [*"ef"], "OUT": ["yes", "no"]},
+        permit("", HIDE_CLASS, FLAG_CLASS),
+        {"workEmail_x": ["x"], "OUT": ["no"]},
+    ),
+    "no column to mask": ({"id": ["a"]}, permit("", HIDE_CLASS), {"id": ["a"]}),
+    "no column to test": ({"id": ["a"]}, permit("", FLAG_CLASS), "obligation_column_missing"),
     **COUNTED,
 }
 """A table, its permit, and the table that may be stored or the code of the refusal."""
@@ -106,6 +132,11 @@ CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
     "a small group": ({"ward": [*"xxy"]}, permit("ward", BY_WARD), None),
     "a count in other letters": ({"PATIENTS": [40]}, permit("PATIENTS", AT_LEAST), ["PATIENTS"]),
     "a low count in other letters": ({"PATIENTS": [3]}, permit("PATIENTS", AT_LEAST), None),
+    "a small pair": ({"ward": [*"xxyy"], "the day": [*"abab"]}, permit("", BY_BOTH), None),
+    "a large pair": ({"ward": [*"xx"], "the day": [*"aa"]}, permit("", BY_BOTH), ["ward", "the day"]),
+    "half of a small pair": ({"ward": [*"xxy"]}, permit("ward", BY_BOTH), None),
+    "a real value of a class": ({"Email": ["e"]}, permit("", HIDE_CLASS), None),
+    "a flag of a class": ({"OUT": ["yes"]}, permit("", FLAG_CLASS), None),
     "two persons": (visits(a=["p", "q"]), permit("ward patient", by_persons()), ["ward", "patient"]),
     "one person": (visits(a=["p", "P", None]), permit("ward patient", by_persons()), None),
 }
@@ -252,6 +283,20 @@ def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
     for permitted, met in ((rows, [BY_WARD]), (permit("ward", by_persons(), FLAG), [by_persons()])):
         with pytest.raises(UnwritableError, match="counts the persons of each group by 'patient'"):
             _restricted(made, permitted, met)
+
+
+def test_an_extract_counts_by_the_columns_that_its_table_still_has() -> None:
+    assert _restricted(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
+    assert _restricted(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
+
+
+def test_a_class_hides_neither_in_a_field_nor_in_older_rows(tmp_path: Path) -> None:
+    callers = {name: caller for name, caller in APPLYING.items() if name != "CSV file"}
+    errors = results(callers, "", ({"id": [{"email": "e"}]}, permit("", HIDE_CLASS)), tmp_path)
+    assert {error.cause.code for error in errors.values()} == {"column_not_restrictable"}
+    for term in (FLAG_CLASS, BY_BOTH):
+        with pytest.raises(UnwritableError, match="replace the table"):
+            older_rows(pa.table({"ward": [*"xx"]}), permit("", term), tmp_path)
 
 
 def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Path) -> None:
