@@ -422,20 +422,21 @@ def test_a_class_is_masked_in_a_query():
 def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
     with studies() as here:
         north = here.member(NORTH)
-        for name, column in (("home", "email"), ("study", "days")):
+        for name, column, code in (("home", "email", "pseudonym"), ("study", "days", "fixed")):
             entries = {
                 "*/patients": f'health\ncolumn_classes = {{ {name} = ["{column}"] }}',
                 "*/own/**": "internal",
             }
             rules = '@id("all") permit(principal, action, resource);' + on(
-                "own/*", MASKED.format(f"pseudonym(class={name})")
+                "own/*", MASKED.format(f"{code}(class={name})")
             )
             here.found(name, [north], policy(entries), rules)
         working_at(north, tmp_path, monkeypatch)
         copy("patients", "own/a")
         copy("own/a", "own/b")
-        assert all(value.startswith("p_") for value in stored("own/a").to_numpy().flat)
-        assert stored("own/a").equals(stored("own/b"))
+        assert stored("own/a").email.str.startswith("p_").all()
+        assert stored("own/a").days.isna().all()
+        assert stored("own/a").email.equals(stored("own/b").email)
         verified(north, "own/b", "--coalition", "study")
 
 
