@@ -129,3 +129,9 @@ def names_without(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ())
     return [
         name for name, known in spelled if column_key(known) in kept or withheld.isdisjoint(keys_of(known))
     ]
+
+
+def exempt_among(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
+    """The names of a table's columns whose exempting key is among the keys of one class."""
+    of_class = _split(keys)
+    return [name for name in names if exempting_key(asset, column_spelled(name)) in of_class]

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.protocol.column_classes import ClassedColumns, names_without
+from comity.protocol.column_classes import ClassedColumns, exempt_among, names_without
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Obligation, Parameter
@@ -40,7 +40,8 @@ EXAMPLES: Final = {
 }
 _NAMING: Final = ("column", "columns", "class")
 CLASS_KEYS: Final = "_keys"
-"""The parameter in which a node tells its step the keys of a class's columns, in hex. No rule or record can have it."""
+"""The parameter in which a node tells its step the keys of a class's columns, in hex, and after a blank
+the asset. No rule or record can have it."""
 Parameters = Mapping[str, Parameter]
 
 
@@ -117,7 +118,7 @@ def period_of(code: str, parameters: Parameters) -> int | None:
     return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
-def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns]) -> Obligation:
+def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns], asset: str) -> Obligation:
     """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
     entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
@@ -125,13 +126,15 @@ def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns]) -
     if any(entry.every or entry.listing for entry in entries):
         return obligation
     keys = b"".join(sorted({key for entry in entries for key in entry.key_set()}))
-    return Obligation(obligation.code, {**obligation.parameters, CLASS_KEYS: keys.hex()})
+    return Obligation(obligation.code, {**obligation.parameters, CLASS_KEYS: f"{keys.hex()} {asset}"})
 
 
 def columns_of(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
     """The columns that an obligation names, as a table names them. A class stands for those of `names` that have it."""
     if CLASS_KEYS in parameters:
-        others = set(names_without(names, bytes.fromhex(str(parameters[CLASS_KEYS]))))
+        digits, _, asset = str(parameters[CLASS_KEYS]).partition(" ")
+        keys = bytes.fromhex(digits)
+        others = set(names_without(names, keys, exempt_among(names, keys, asset)))
         return [name for name in names if name not in others]
     if "column" in parameters:
         return [str(parameters["column"])]

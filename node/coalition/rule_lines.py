@@ -35,7 +35,16 @@ from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Parameter
 from comity.protocol.spelling import asset_spelled, column_in_term, column_spelled
 from comity.protocol.toml_document import Key, TomlDocument
-from comity.protocol.value_obligations import COARSER, FIXED, OWN, PSEUDONYM, SHARED, for_columns
+from comity.protocol.value_obligations import (
+    COARSER,
+    CONDITIONS,
+    FIXED,
+    OWN,
+    PSEUDONYM,
+    SHARED,
+    for_columns,
+    text_in_term,
+)
 
 BASE_RULES: Final = """\
 // Rules of the policy in policy.toml. If no permit applies, everything is refused.
@@ -195,6 +204,7 @@ class _Entry:
             self._drop(line)
         for line in replacing:
             self._keep_columns(line)
+            self._require_unused(line, self._dropped.intersection(line.classes), of_lines=False)
         # No rule drops a class of this name.
         self._renamed = {
             name: f"{name}_replaced" for line in replacing for name in line.classes if name in self._dropped
@@ -249,10 +259,21 @@ class _Entry:
             )
             classes = classes_in(self._entry, next(listed, name))
             if classes <= self._dropped:
+                self._require_unused(line, classes, of_lines=True)
                 self._give(name, PLAIN)
             elif classes & self._dropped:
                 text = f"{name} has the classes {', '.join(sorted(classes))}, and would lose all of them: give it one"
                 raise self._document.error(line.key, text)
+
+    def _require_unused(self, line: Line, classes: set[str], *, of_lines: bool) -> None:
+        """Refuse to take a class away by which a filter finds its columns."""
+        filters = re.findall(rf"(?:{'|'.join(CONDITIONS)}) *\([^)]*\bclass *= *(\w+)", self._result.written)
+        filters += (
+            name for other in self._lines if of_lines and other.verb in CONDITIONS for name in other.classes
+        )
+        for name in sorted(classes.intersection(filters)):
+            text = f"this line takes the class {name} from a column, and a row filter needs that class"
+            raise self._document.error(line.key, f"{text}: name the columns in the filter")
 
     def _terms(self, line: Line) -> Iterator[str]:
         if line.verb == "min_group":
@@ -287,7 +308,7 @@ class _Entry:
         if line.verb == "mask":
             # Coalitions of earlier editions know only `value`.
             is_word = re.fullmatch(r"[A-Za-z*#?][\w*#?@./-]*", str(value), re.ASCII)
-            return {"value": str(value)} if is_word else {"text": column_in_term(str(value))}
+            return {"value": str(value)} if is_word else {"text": text_in_term(str(value))}
         if line.verb in REPLACING and isinstance(value, str):
             name, choices = ("to", ("year", "month")) if line.verb == "generalize" else ("key", (OWN, SHARED))
             if value not in choices:

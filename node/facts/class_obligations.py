@@ -13,4 +13,7 @@ from comity.protocol.value_obligations import with_class_keys
 def keyed_obligations(permitted: PermittedClass) -> list[Obligation]:
     """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
     classed = () if permitted.group.columns else permitted.claim.state.column_classes
-    return [with_class_keys(obligation, classed) for obligation in permitted.claim.obligations]
+    return [
+        with_class_keys(obligation, classed, permitted.group.asset)
+        for obligation in permitted.claim.obligations
+    ]

@@ -104,6 +104,8 @@ def _demands(output: PermittedOutput) -> set[tuple[object, ...]]:
     for term in output.obligations:
         split = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
         manner = sorted(pair for pair in term.parameters.items() if pair[0] not in split)
-        parts = columns_of(term.parameters) or keys_in(str(term.parameters.get(CLASS_KEYS, "")))
+        parts = columns_of(term.parameters) or keys_in(
+            str(term.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
+        )
         demands.update((term.code, part, *manner) for part in parts or [""])
     return demands

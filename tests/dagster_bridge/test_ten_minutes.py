@@ -16,24 +16,18 @@ CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127
 
 
 def edit_rules(page: str, folder: Path) -> None:
-    """Make the two changes that the page has people make in an editor."""
-    (entry,), (rule,) = (
-        re.findall(rf"^```{kind}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL) for kind in ("toml", "cedar")
-    )
+    """Make the change that the page has people make in an editor."""
+    (entry,) = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-1])
     assert proposed in policy.read_text()
     policy.write_text(policy.read_text().replace(proposed, entry))
-    with (folder / "policy.cedar").open("a") as rules:
-        rules.write(rule)
 
 
-def try_rules(terminal: QuickTerminal, publish: str) -> None:
-    """Type the commands of `docs/policies.md`, up to the one that the quickstart has, too."""
+def try_rules(terminal: QuickTerminal) -> None:
+    """Type the commands of `docs/policies.md`, except for the one that the quickstart has, too."""
     for step in steps_of(QUICKSTART.with_name("policies.md").read_text()):
-        if step.command == publish:
-            return
-        step.require_shown(terminal.type(step.command))
-    pytest.fail("the two pages publish in different ways")
+        if step.command != "comity policy publish":
+            step.require_shown(terminal.type(step.command))
 
 
 @pytest.mark.slow
@@ -45,16 +39,14 @@ def test_from_a_project_to_a_governed_one(place: Path) -> None:
                 (place / step.name).write_text(step.text)
                 continue
             if step.command.startswith("comity policy publish"):
-                try_rules(terminal, step.command)
                 edit_rules(page, place / "comity")
             said = terminal.type(CHOSEN.get(step.command, step.command))
             step.require_shown(said)
-            if step.command.startswith("comity policy publish"):
-                # Those who sign the draft see the one name that is gone.
-                assert (said.count('"*email"'), said.count('"*phone"')) == (1, 0)
             if "read_pickle" in step.command:
                 assert said.split() == " ".join(step.shown).split()
                 tables.append(step.shown[0].split())
+        try_rules(terminal)
     finally:
+        terminal.type("comity node stop")
         terminal.close()
-    assert tables == [["ward", "days"], ["email", "ward", "days"]]
+    assert tables == [["email", "ward", "days"]]

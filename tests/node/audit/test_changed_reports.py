@@ -142,3 +142,28 @@ def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch
     monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("actuation", "verification"))
     comity("audit", "--home", reports[0].home.path, "--out", place / "report")
     assert "differs from its records in: outcome" in comity("verify", place / "report", status=1).errors
+
+
+def test_the_parts_of_a_report_have_to_fit_together(reports, place):
+    north, report = reports
+    rows = rows_of(report)
+    twice = with_rows(report, north, place / "twice", [*rows, rows[0]])
+    longer, unlisted, unsigned, other = (shutil.copytree(report, place / name) for name in "abcd")
+    (longer / "log/1.ids").write_bytes((report / "log/1.ids").read_bytes() + bytes(32))
+    (unlisted / "log/headers").unlink()
+    (unsigned / "statement.json").write_bytes((report / "statement.json").read_bytes() + b" ")
+    shutil.copy(report / "bundles/0001.bundle", other / "statement.bundle")
+    for folder, words in (
+        (twice, "twice"),
+        (sign_again(longer, north), "ids that the statement counts"),
+        (sign_again(unlisted, north), "lists no log/headers"),
+        (unsigned, "not the statement that was signed"),
+        (other, "not the statement that was signed"),
+    ):
+        assert words in comity("verify", folder, status=1).errors
+    comity("audit", "--home", north.home.path, "--asset", "pooled", "--out", place / "filtered")
+    fewer = [row for row in rows_of(place / "filtered") if row["outcome"] != "approved"]
+    assert (
+        "leaves out"
+        in comity("verify", with_rows(place / "filtered", north, place / "e", fewer), status=1).errors
+    )

@@ -4,10 +4,12 @@ import json
 import shutil
 from random import Random
 
+import msgspec
 import pytest
 
 from audited import rows_of, sign_again
 from comity.attestation.logs.tree import GrowingTree, subtrees_between
+from comity.node.audit.log_files import Stated
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import REFUSAL, UNSIGN, found
@@ -97,3 +99,24 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
     (folder / "statement.json").write_text(json.dumps(statement))
     (folder / "log/1.ids").write_bytes(ids[:-32])
     assert "lacks ids in the range" in comity("verify", sign_again(folder, days.clinic), status=1).errors
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"subtrees": {"log": [[1, 2, "0" * 64]]}},
+        {"subtrees": {"log": [[0, 3, "0" * 64]]}},
+        {"subtrees": {"log": [[0, 4, "0" * 64], [2, 2, "0" * 64]]}},
+        {"subtrees": {"log": [[8, 2, "0" * 64]]}},
+        {"after": None},
+    ],
+)
+def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
+    log = {
+        "logs": {"log": 9},
+        "after": {"statement": "0" * 64, "made": 1},
+        "subtrees": {"log": [[4, 4, "0" * 64]]},
+    }
+    assert list(msgspec.convert(log, Stated).runs("log")) == [range(4), range(8, 9)]
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(log | change, Stated)
