@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import pairwise
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -131,6 +133,7 @@ _WANTED: Final[Mapping[Kind, str]] = {
 }
 
 
+@lru_cache(maxsize=4_096)
 def fits(kind: Kind, text: str) -> bool:
     """Whether a text has the form of a name of that kind."""
     if text == "" and kind == "column class":
@@ -147,30 +150,29 @@ def glob(pattern: str) -> Glob:
     return tuple(None if c == "*" else c for c in pattern.replace("**", "*"))
 
 
+@lru_cache(maxsize=16_384)
+def _between_stars(pattern: Glob) -> tuple[str, ...]:
+    """The texts before, between and after the stars. Empty if no name is that long."""
+    stars = [-1, *(place for place, sign in enumerate(pattern) if sign is None), len(pattern)]
+    texts = tuple("".join(map(str, pattern[star + 1 : end])) for star, end in pairwise(stars))
+    return texts if sum(map(len, texts)) <= NAME_BYTES_MAX else ()
+
+
 def meets(one: Glob, other: Glob) -> bool:
     """Whether some text matches both."""
-    if max(sum(c is not None for c in each) for each in (one, other)) > NAME_BYTES_MAX:
-        return False
-    seen = {(0, 0)}
-    waiting = [(0, 0)]
-    while waiting:
-        i, j = waiting.pop()
-        if (i, j) == (len(one), len(other)):
-            return True
-        a = one[i] if i < len(one) else ""
-        b = other[j] if j < len(other) else ""
-        following: list[tuple[int, int]] = []
-        if a is None:
-            following += [(i + 1, j), (i, j + 1)]
-        if b is None:
-            following += [(i, j + 1), (i + 1, j)]
-        if a is not None and a == b:
-            following.append((i + 1, j + 1))
-        for place in following:
-            if place not in seen and place[0] <= len(one) and place[1] <= len(other):
-                seen.add(place)
-                waiting.append(place)
-    return False
+    fewer, more = sorted((_between_stars(one), _between_stars(other)), key=len)
+    if len(fewer) > 1:
+        # The stars of each take in the middle of the other.
+        ends_alike = fewer[-1].endswith(more[-1]) or more[-1].endswith(fewer[-1])
+        return ends_alike and (fewer[0].startswith(more[0]) or more[0].startswith(fewer[0]))
+    if not fewer or len(more) == 1:
+        return bool(fewer) and fewer == more
+    text, place = fewer[0], len(more[0])
+    for middle in more[1:-1]:
+        if (start := text.find(middle, place)) < 0:
+            return False
+        place = start + len(middle)
+    return text.startswith(more[0]) and text.endswith(more[-1], place)
 
 
 def shapes(kind: Kind) -> tuple[Glob, ...] | None:
@@ -179,6 +181,7 @@ def shapes(kind: Kind) -> tuple[Glob, ...] | None:
     return None if known is None else tuple(glob(shape) for shape in known)
 
 
+@lru_cache(maxsize=4_096)
 def can_be_like(kind: Kind, pattern: Glob) -> bool:
     """Whether a name of that kind can match a pattern."""
     if not _CHARACTERS[kind].issuperset(c for c in pattern if c is not None):

@@ -62,6 +62,7 @@ class Checked:
         proof: the bundle that proves the statement.
         totals: the proved rows, by outcome.
         difference: where the page or a file is wrong, if the log has findings too.
+        gap: the time between the period of the earlier report and that of this one.
         reworded: the files of an earlier form whose sentences are not those that this version writes.
         left_out: in words, the first rows that follow from the bundles, and that a report of the first form hides.
     """
@@ -71,6 +72,7 @@ class Checked:
     verdict: Verdict | None = None
     totals: Counter[str] = field(default_factory=Counter[str])
     difference: str = ""
+    gap: tuple[int, int] | None = None
     bundles: int = 0
     records: int = 0
     votes_rejudged: int = 0

@@ -103,9 +103,6 @@ def check_after(verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierRe
     if coverage.missing_count > count:
         return False
     verdict.remarks.append(f"This history continues all {size} records of the report of {date_of(made)}.")
-    between = (stated.headers or (stated.size,))[0] - (earlier.stated.headers or (0,))[-1]
-    if between > 0:
-        verdict.remarks.append(f"Neither report shows the {between} records between their periods.")
     return True
 
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.offline import Told
-from comity.attestation.logs.notes import Checkpoint, Note, parse_note
-from comity.attestation.logs.origins import signed_checkpoint
+from comity.attestation.logs.notes import Note, parse_note
+from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import subtrees_between
 from comity.attestation.logs.witness import TWO_HISTORIES
 from comity.node.audit.completeness import Prunings, controls_among
@@ -28,6 +29,7 @@ from comity.node.audit.log_files import (
     bounds,
     key_file_of,
     line_of,
+    lines_of,
     roots_of,
 )
 from comity.node.audit.matters import LOOKED_BACK_S, intent_behind
@@ -52,7 +54,7 @@ class LogWriter:
 
     def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: Told) -> None:
         question, found = audit.question, audit.coverage
-        self._audit, self._earlier = audit, earlier
+        self._audit, self._earlier, self._rules_at = audit, earlier, 0
         self._given, self._question, self._found, self._told = given, question, found, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
         self.scan = scan = (PeriodScan if earlier else Scan)(store, since, before)
@@ -62,6 +64,7 @@ class LogWriter:
         for record, header, place, is_numbered in scan.records(found.add, told):
             kind, is_in_period = header.kind, since <= header.at < before
             if is_of_timeline(kind, header.subject):
+                self._rules_at = max(self._rules_at, place or 0 if kind in ("epoch", "owner_policy") else 0)
                 wanted.append((place or 0, record))
                 begun |= keys & {header.key} if kind == "observation" else set()
             # A record that came back from a partner may be no leaf, unless its key had begun a log here.
@@ -101,11 +104,15 @@ class LogWriter:
         )
         (folder / "log").mkdir()
         keys = Keys(self._given.past.member, (*self._certificates, *self._records), witnesses)
+        earlier = list(self._earlier_checkpoints(keys))
+        heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
+            # The store may have dropped this checkpoint. It shows which rules came before the period.
+            dated = [signed.note.encoded() for signed in earlier if signed.checkpoint.origin == origin]
             fresh = [note for _, note in scan.witnessed[origin]]
             newest = _freshest(b"".join(scan.kept[origin][-1:]), fresh)
             (folder / stated.file(origin, "checkpoint")).write_bytes(newest)
-            notes = map(line_of, dict.fromkeys((*scan.kept[origin], *fresh)))
+            notes = map(line_of, dict.fromkeys((*scan.kept[origin], *fresh, *dated)))
             (folder / stated.file(origin, "notes")).write_bytes(b"".join(notes))
             for signed, times in keys.read(folder, stated, origin):
                 marks += times
@@ -115,7 +122,6 @@ class LogWriter:
                         path.write_bytes(key_file_of(signed))
         if with_headers and scan.logs:
             stated.headers = self._range_of_headers(marks, stated.size)
-        heads = list(self._earlier_checkpoints(keys))
         if self._earlier is not None and isinstance(scan, PeriodScan):
             sizes = (*self._earlier.stated.logs.items(), *((head.origin, head.size) for head in heads))
             signed_at |= {stated.firsts().get(origin, 0) + size for origin, size in sizes}
@@ -129,8 +135,8 @@ class LogWriter:
             roots = roots_of(folder, stated, head.origin, [head.size]) if head.origin in stated.logs else {}
             if roots.get(head.size) != head.root:
                 self._found.add(
-                    f"The store does not continue the earlier report in {head.origin}. Write a whole report:"
-                    " `comity verify --after` then names the records."
+                    f"The store does not continue the earlier report in {head.origin}. Records were lost or"
+                    " changed, as after a restore. The next report can continue this one."
                 )
 
     def _range_of_headers(self, marks: Sequence[Mark], size: int) -> tuple[int, int]:
@@ -146,13 +152,22 @@ class LogWriter:
                 ends.append(end)
         return min(*firsts, size), max(ends)
 
-    def _earlier_checkpoints(self, keys: Keys) -> Iterator[Checkpoint]:
-        """The newest checkpoint of each log in the earlier report."""
-        if (earlier := self._earlier) is not None:
-            for origin in earlier.stated.logs:
-                note = (earlier.folder / earlier.stated.file(origin, "checkpoint")).read_bytes()
-                if (signed := signed_checkpoint(note, keys.own)) is not None:
-                    yield signed.checkpoint
+    def _earlier_checkpoints(self, keys: Keys) -> Iterator[SignedCheckpoint]:
+        """Of each log in the earlier report: its newest checkpoint, and its first with the newest rules.
+
+        They keep only the node's own time.
+        """
+        if (earlier := self._earlier) is None:
+            return
+        for origin, first in earlier.stated.firsts().items():
+            heads = [
+                replace(signed, note=Note(signed.note.text, parse_note(note).lines[:2]))
+                for note in lines_of(earlier.folder / earlier.stated.file(origin, "notes"))
+                if (signed := signed_checkpoint(note, keys.own)) is not None
+            ]
+            heads.sort(key=lambda signed: signed.checkpoint.size)
+            yield from [signed for signed in heads if first + signed.checkpoint.size > self._rules_at][:1]
+            yield from [signed for signed in heads if signed.checkpoint == heads[-1].checkpoint][:1]
 
     def _subtrees(
         self, scan: PeriodScan, stated: Stated, origin: str, roots_at: set[int]

@@ -142,7 +142,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         yield "<p>No request and no copy answers this question.</p>"
         return
     yield "<p>A row is one decision, answer or copy, so a request can have several rows."
-    yield f"Copies for partners among these rows: {audit.totals.get('copied', 0):,}.</p>"
+    yield f"Rows of copies to other organizations: {audit.totals.get('copied', 0):,}.</p>"
     lines = [(_outcome(name), OUTCOMES[name], f"{count:,}") for name, count in audit.totals.items()]
     yield _table(("outcome", "meaning", "rows"), [*lines, ("<b>all</b>", "", f"<b>{tally.rows:,}</b>")])
     if tally.unproved:

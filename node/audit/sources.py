@@ -109,6 +109,9 @@ def checkpoint(hand: Hand) -> Checkpointed:
 
 def cosigned_until(hand: Hand, before: int) -> Checkpointed:
     """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
+    if now() == before - 1 and hand.home.socket.exists():
+        # A running node can still add to the period's last second.
+        time.sleep(1 - time.time() % 1 + _VOTES_ARRIVE_S)
     asked = checkpoint(hand)
     for _ in range(2 if asked["cosigned"] else 0):
         with history(hand.home.store_at(hand.config().store), hand.coalition_id()) as store:

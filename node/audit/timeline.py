@@ -20,7 +20,7 @@ from comity.node.store.history import Stored
 from comity.protocol.control import CONTROLS, number_in
 from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
-from comity.protocol.spelling import with_article
+from comity.protocol.spelling import assets_as_written, with_article
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.toml_values import date_of
 
@@ -226,7 +226,9 @@ def _observed_spans(
 
 def _assets(mode: AuditMode) -> str:
     more = len(mode.patterns) - NAMED_MAX
-    named = Observed(mode.patterns[:NAMED_MAX]).words() + (f" (and {more} more patterns)" if more > 0 else "")
+    named = Observed(tuple(map(assets_as_written, mode.patterns[:NAMED_MAX]))).words() + (
+        f" (and {more} more patterns)" if more > 0 else ""
+    )
     others = f"assets outside of these policies, whose steps may read governed data (patterns: {mode.others})"
     return ", and for ".join(filter(None, (named, others if mode.others else "")))
 

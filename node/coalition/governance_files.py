@@ -24,6 +24,7 @@ from comity.node.coalition.governance_forms import (
     WANTED_OF_POLICY,
     ByClass,
     PolicyFile,
+    PurposeEntry,
     RecognitionEntry,
     TaxonomyFile,
 )
@@ -176,8 +177,9 @@ class PolicySource(NamedPolicy):
             taxonomy, epoch: the taxonomy and the epoch of the policy, if they are known.
             others: the other policies of that epoch.
         """
-        problems = lint(self.policy.rules, PolicyNames.of(self.policy, taxonomy, epoch, others))
-        return tuple(problem for problem in problems if self.lines.is_in_cedar(problem))
+        if "rules" not in self.lines.document.values:
+            return ()
+        return lint(self.lines.written, PolicyNames.of(self.policy, taxonomy, epoch, others))
 
     def require_sound(self) -> None:
         """Check that the rules compile.
@@ -313,7 +315,7 @@ def read_policy(path: Path) -> PolicySource:
             Purpose(
                 name=e.name, columns=tuple(map(column_spelled, e.columns)), ways=least_harmful_first(e.ways)
             )
-            for e in read.purposes
+            for e in read.purposes or ([] if read.rules else [PurposeEntry("operations")])
         ),
         observers=tuple(sorted(set(read.observers))),
         weight_min=read.weight_min,

@@ -187,7 +187,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         assets: The governed assets, as `[[assets]]`.
         column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
             `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
-        purposes: The purposes of steps, as `[[purposes]]`.
+        purposes: The purposes of steps, as `[[purposes]]`. Without `rules`, the default is `operations`.
         observers: The members whose failed checks count against assets of others.
         weight_min: The weight that an intent must reach, in parts per million.
         observation_weight: The weight that is added for each other member that found the intent or its inputs good.

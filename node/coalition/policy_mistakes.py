@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -102,6 +103,13 @@ def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Fo
         ConfigError: a line would have no effect.
     """
     document, entries = source.lines.document, source.policy.assets
+    classes = {column.column_class for entry in entries for column in entry.classed()}
+
+    @cache
+    def dropped_in(position: int) -> set[str]:
+        asset = examples_of(entries[position].pattern)[0]
+        return Protections.of(source.policy.rules, entries[position], asset, classes).dropped
+
     for line in source.lines:
         entry = entries[line.position]
         for wider in (
@@ -111,7 +119,7 @@ def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Fo
             raise document.error(line.key, text)
         assets = foresee(entry)
         if line.verb in REPLACING:
-            _require_kept(source, line, assets)
+            _require_kept(source, line, assets, dropped_in)
         known = [
             *(column.name for column in entry.columns),
             *(name for asset in assets for name in asset.columns),
@@ -124,22 +132,19 @@ def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Fo
                 )
 
 
-def _require_kept(source: PolicySource, line: Line, assets: Sequence[Foreseen]) -> None:
+def _require_kept(
+    source: PolicySource, line: Line, assets: Sequence[Foreseen], dropped_in: Callable[[int], set[str]]
+) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
     policy, entry = source.policy, source.policy.assets[line.position]
-    classes = {column.column_class for other in policy.assets for column in other.classed()}
-
-    def dropped_in(rule: AssetRule) -> set[str]:
-        return Protections.of(policy.rules, rule, examples_of(rule.pattern)[0], classes).dropped
-
-    dropped, listed = dropped_in(entry), {column.name for column in entry.columns}
+    dropped, listed = dropped_in(line.position), {column.name for column in entry.columns}
     of_class = (c.name for other in policy.assets for c in other.classed() if c.column_class in line.classes)
     for name in sorted({*map(column_spelled, line.columns), *of_class} - listed):
         origins = [
             f"the class {given} from {other.pattern}"
-            for other in policy.assets
-            for given in sorted(classes_in(other, name) & dropped)
-            if given not in dropped_in(other)
+            for position, other in enumerate(policy.assets)
+            if other.classed() and (passing := dropped - dropped_in(position))
+            for given in sorted(classes_in(other, name) & passing)
         ]
         if assets:
             is_dropped = any(_drops(asset, name) for asset in assets)

@@ -12,8 +12,8 @@ from comity.attestation.policy.domains import Text
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import Written, examine
-from comity.attestation.policy.satisfiability import Premises, certain_from, possible_from
-from comity.attestation.policy.vocabulary import PolicyNames
+from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
+from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.column_classes import PLAIN, key_in_policy, keys_of
@@ -32,8 +32,19 @@ _THRESHOLDS: Final = ("rows", "least")
 
 
 @lru_cache(maxsize=8)
-def _rules_in(text: str) -> Sequence[Written]:
-    return examine(text).written
+def _forbids_in(text: str) -> list[tuple[Written, list[Glob]]]:
+    """The `forbid` rules, each with patterns that the asset's name has to match. These rule out most assets quickly."""
+    rules = (written for written in examine(text).written if written.rule.effect == "forbid")
+    return [(written, list(_patterns_of(written))) for written in rules]
+
+
+def _patterns_of(written: Written) -> Iterator[Glob]:
+    for body in (clause["body"] for clause in written.policy["conditions"] if clause["kind"] == "when"):
+        first = body
+        while "&&" in first:
+            first = first["&&"]["left"]
+        if "like" in first and first["like"]["left"].get(".", {}).get("attr") == "name":
+            yield like_pattern(first)
 
 
 def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
@@ -83,8 +94,9 @@ class Protections:
         premises = {
             action: Premises(action, PolicyNames(assets=(entry,))) for action in ("materialize", "include")
         }
-        for written in (written for written in _rules_in(rules) if written.rule.effect == "forbid"):
-            for action in written.rule.actions:
+        name = tuple(asset)
+        for written, patterns in _forbids_in(rules):
+            for action in written.rule.actions if all(meets(pattern, name) for pattern in patterns) else ():
                 result._add(written, premises[action], asset, classes)
         return result
 

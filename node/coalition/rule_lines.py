@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from functools import lru_cache
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.rules import examine
 from comity.node.client.problems import first_of
 from comity.node.coalition.cedar_patterns import condition_for
 from comity.node.coalition.governance_forms import AssetEntry, Coarseness, GroupEntry, ListEntry
@@ -135,13 +137,18 @@ class Lines:
             max((at for at in self.by_start if is_of_all or at <= problem.line), default=0)
         )
 
-    def is_in_cedar(self, problem: LintProblem) -> bool:
-        """Whether a problem is about a file that the user has written."""
-        return "rules" in self.document.values and self._line_of(problem) is None
-
     def check(self, policy: Policy) -> None:
         """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
-        for problem in lint(policy.rules, PolicyNames.of(policy, None)) if self.by_start else ():
+        problems = list(examine(policy.rules).problems if self.by_start else ())
+        text, first = (
+            policy.rules.split("\n"),
+            {line.position: at for at, line in reversed(self.by_start.items())},
+        )
+        # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
+        for start, end in pairwise([*sorted(first.values()), len(text) + 1]) if not problems else ():
+            rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
+            problems += _linted(rules, policy.assets[self.by_start[start].position])
+        for problem in problems:
             if (line := self._line_of(problem)) is None:
                 continue
             if problem.severity == "error":
@@ -167,6 +174,11 @@ class Lines:
             f'forbid(principal, action == Action::"{action}", resource in DataClass::"{entry.data_class}")\n'
             f"{more}{condition_for(entry, self.assets, f'{asset}.name')};\n"
         )
+
+
+@lru_cache(maxsize=256)
+def _linted(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
+    return lint(rules, PolicyNames(assets=(entry,)))
 
 
 def compile_lines(

@@ -138,7 +138,8 @@ def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
         patients, export = (
             comity.Asset(name, table=comity.Table(name, engine)) for name in ("patients", "export")
         )
-        make(patients, PEOPLE)
+        engine.from_df(PEOPLE).create("raw")
+        make(patients, comity.Query("from raw"))
         with comity.step(inputs=[patients], outputs=[export], **_CODE) as step:
             step.write("export", comity.Query("select *, email as contact, patient_id as pid from patients"))
         tables.append(engine.table("export").df())

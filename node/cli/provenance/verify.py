@@ -90,7 +90,7 @@ def verify(
             raise typer.BadParameter(
                 f"{bundle} is not the folder of a report: name the roots of a bundle with --roots FILE"
             )
-        pinned = _read_roots(path, str(roots or bundle / path.name), fingerprint)
+        pinned = _read_roots(path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None)
         try:
             if place.is_dir():
                 from comity.node.cli.provenance.verify_report import Demands, verify_folder
@@ -106,13 +106,17 @@ def verify(
             raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
 
 
-def _read_roots(path: Path, name: str, fingerprint: str | None) -> Roots:
+def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder: bool) -> Roots:
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
     from comity.node.home.owner_files import read_file
 
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
     if fingerprint is not None:
+        if is_of_folder:
+            from comity.node.cli.provenance.verify_report import roots_with
+
+            roots = roots_with(fingerprint, path.parent, roots)
         require_fingerprint(fingerprint, roots, name)
     return roots
 

@@ -14,7 +14,7 @@ from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
 from comity.node.audit.checking import Checked, check
 from comity.node.audit.continuity import check_after, earlier_report
-from comity.node.audit.folder import verified_statement, wrong
+from comity.node.audit.folder import PROOF, verified_bundle, verified_statement, wrong
 from comity.node.audit.headline import Headline, headline_of
 from comity.node.audit.rows import OUTCOMES
 from comity.node.audit.statement import PAGE
@@ -130,6 +130,8 @@ def _compare(
     if demands.witnesses:
         confirm(checked.verdict, folder, checked.audit, demands.witnesses)
     with earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
+        if earlier is not None and earlier.audit.question.before < checked.audit.question.since:
+            checked.gap = earlier.audit.question.before, checked.audit.question.since
         return check_after(checked.verdict, folder, checked.audit, earlier, told) if earlier else None
 
 
@@ -147,6 +149,7 @@ def _value(checked: Checked) -> dict[str, Any]:
         "form": audit.v,
         "left_out": checked.left_out,
         "page_checked": checked.is_page_right,
+        "gap": checked.gap,
         "since": audit.question.since,
         "before": audit.question.before,
         "filter": dict(audit.question.conditions()),
@@ -162,6 +165,10 @@ def _say_first(out: Console, checked: Checked, headline: Headline | None) -> Non
     if not checked.audit.is_derived:
         derived = {outcome: checked.totals[outcome] for outcome in OUTCOMES if checked.totals[outcome]}
         out.print(_UNCHECKED, f"Totals that follow from the records: {rows_in_words(derived)}.")
+    if checked.gap is not None:
+        out.print(
+            f"Neither report covers the time from {when(checked.gap[0])} to {when(checked.gap[1] - 1)}."
+        )
     if checked.verdict is not None and headline is not None:
         say_verdict(out, checked.audit, checked.verdict, headline)
 
@@ -195,3 +202,15 @@ def _say_checked(out: Console, checked: Checked) -> None:
         out.print(f"The report leaves out or misstates this row, which follows from its bundles: {row}")
     if len(checked.left_out) > SAID_MAX:
         out.print("--json names more such rows.")
+
+
+def roots_with(digits: str, folder: Path, roots: Roots) -> Roots:
+    """The roots of an earlier epoch in a folder, if they have a fingerprint. Each change of rules gives new roots."""
+    wanted = "".join(digits.split()).lower()
+    if fingerprint(roots).hex().startswith(wanted):
+        return roots
+    for number, epoch in enumerate(verified_bundle(folder, PROOF, roots).epochs):
+        earlier = Roots(roots.coalition, number, epoch.id, epoch.body.coalition_name, epoch.body.started)
+        if fingerprint(earlier).hex().startswith(wanted):
+            return earlier
+    return roots

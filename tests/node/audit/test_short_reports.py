@@ -10,9 +10,11 @@ import pytest
 from audited import rows_of, sign_again
 from comity.attestation.logs.tree import GrowingTree, subtrees_between
 from comity.node.audit.log_files import Stated
+from comity.protocol.toml_values import date_of
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import REFUSAL, UNSIGN, found
+from studies import AT_HOME, NORTH, NOTHING_PERSONAL, studies
 from two_days import two_days
 
 pytestmark = pytest.mark.xdist_group("short_reports")
@@ -120,3 +122,25 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
     assert list(msgspec.convert(log, Stated).runs("log")) == [range(4), range(8, 9)]
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(log | change, Stated)
+
+
+def test_a_chain_keeps_its_fingerprint_lists_a_change_once_and_names_a_gap():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], AT_HOME)
+        pin = ("--fingerprint", north.comity("coalition", "show")["fingerprint"], "--json")
+        here.change("home", [north], AT_HOME, NOTHING_PERSONAL)
+        north.comity("audit", "--out", here.place / "0")
+        reports = []
+        for number in (1, 2):
+            north.make("secret_patients_2")
+            after = ("--after", here.place / str(number - 1))
+            north.comity("audit", *after, "--out", here.place / str(number))
+            reports.append(comity("verify", here.place / str(number), *after, *pin).json)
+        assert [(report["gap"], report["rows"]) for report in reports] == [(None, 1)] * 2
+        assert (reports[0]["before"], reports[1]["timeline"]) == (reports[1]["since"], [])
+        north.comity("audit", "--since", date_of(reports[1]["since"]), "--out", here.place / "late")
+        assert comity("verify", here.place / "late", "--after", here.place / "0").output.startswith(
+            "Neither report"
+        )
+        comity("verify", here.place / "2", "--fingerprint", "0" * 32, status=1)
