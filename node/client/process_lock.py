@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -51,8 +52,8 @@ def has_process(home: Path) -> bool:
     return False
 
 
-def how_to_stop(path: Path) -> str:
-    """The commands that stop the process that listens on a Unix socket; empty if none does."""
+def listening_process(path: Path) -> int | None:
+    """The id of the process that listens on a Unix socket; 0 if the system does not tell it; None if none listens."""
     pid = 0
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as tried:
         tried.setblocking(False)
@@ -60,11 +61,21 @@ def how_to_stop(path: Path) -> str:
             tried.connect(str(path))
             if hasattr(socket, "SO_PEERCRED"):
                 pid, _, _ = struct.unpack("3i", tried.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            elif sys.platform == "darwin":
+                pid = tried.getsockopt(0, 2)  # SOL_LOCAL, LOCAL_PEERPID
         except BlockingIOError:
             # Its queue is full.
             pass
         except OSError:
-            return ""
+            return None
+    return pid
+
+
+def how_to_stop(path: Path) -> str:
+    """The commands that stop the process that listens on a Unix socket; empty if none does."""
+    pid = listening_process(path)
+    if pid is None:
+        return ""
     # A process outside of this container has no id here.
     by_hand = f"`kill {pid}`" if pid else "end its process"
     return f"{by_hand}, or `systemctl stop comity-node` if it is a service"

@@ -182,8 +182,8 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print("Next, say where the node is. Dagster needs this, too:")
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")
-    out.print("Start the node:")
-    out.print("  comity node start")
+    out.print("Start the node. It runs in the background until `comity node stop`:")
+    out.print("  comity node start --detach")
     if made["service"]:
         out.print("Or let systemd run it from now on:")
         out.print(f"  sudo systemctl enable --now {word(made['service'])}")

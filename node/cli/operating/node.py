@@ -1,4 +1,4 @@
-"""`comity node init` and `comity node start`: make a node's home, and run the node."""
+"""`comity node init`, `start` and `stop`: make a node's home, run the node, and end it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -153,6 +153,7 @@ def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
 @command(
     app,
     "start",
+    "comity node start --detach",
     "comity node start --home HOME",
     "comity node start --address node.clinic-north.example:4001",
     "comity node start --home HOME --json --log-file node.log",
@@ -177,14 +178,28 @@ def start(
     ] = False,
     address: PartnersAddressOption = None,
     listen: ListenOption = None,
+    detach: Annotated[
+        bool,
+        flag(
+            "--detach",
+            "Run the node in the background, and return when it is ready. Without --log-file, the log goes to"
+            " logs/node.log in the node directory.",
+        ),
+    ] = False,
 ) -> None:
-    """Run the node in the foreground until you interrupt it (Ctrl-C). It prints one line when it is ready.
+    """Run the node until Ctrl-C or `comity node stop`. It prints one line when it is ready.
 
     With --json that line is an object with `ready`, `address` and `socket`. The log has one JSON object per line, or
-    plain text if it goes to a terminal (`log_format`). It never contains record bodies, tokens or keys. In another
-    terminal, `comity node status` shows which members the node reaches.
+    plain text if it goes to a terminal (`log_format`). It never contains record bodies, tokens or keys.
+    `comity node status` shows which members the node reaches.
     """
     place = at.hand().home
+    if detach:
+        options = [f"--address={host}" for host in address or ()]
+        options += [f"--listen={listen}"] if listen else []
+        options += ["--until-eof"] if until_eof else []
+        _detach(place, log_file, options, as_json=at.as_json)
+        return
     _take(place, address or [], listen)
     from comity.node.dev.lifeline import end_with_input
     from comity.node.home.tokens import make_tokens
@@ -208,11 +223,7 @@ def start(
         _collect_later_objects()
         # The log says the same. A full disk or a closed pipe behind the output does not end the node.
         with suppress(OSError):
-            if at.as_json:
-                print_json(_ready_value(said))
-            else:
-                where = ", ".join(said.addresses) or "no port"
-                print(f"{said.node} is ready: listens on {where}, answers on {said.socket}", flush=True)  # noqa: T201
+            _say_ready(_ready_value(said), as_json=at.as_json)
 
     async def run() -> None:
         await run_node(house, ready=ready, make_transport=transport_for(house), readiness=readiness)
@@ -222,6 +233,42 @@ def start(
     except KeyboardInterrupt:
         # The interrupt came before the node was ready.
         raise typer.Exit(130) from None
+
+
+@command(app, "stop", "comity node stop", "comity node stop --home HOME --json")
+def stop(at: Here) -> None:
+    """Stop the node, and wait until it has ended. If no node runs, the command says so and succeeds.
+
+    The node closes its connections, and closes its store after the current commit.
+    """
+    from comity.node.cli.operating.background import stop_node
+
+    hand = at.hand()
+    hand.require_made()
+    was_running = stop_node(hand.home)
+    sentence = f"The node of {hand.home.path} {'has stopped' if was_running else 'is not running'}."
+    show({"home": str(hand.home.path), "stopped": was_running}, at.as_json, lambda out: out.print(sentence))
+
+
+def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
+    from comity.node.cli.operating.background import start_detached
+    from comity.node.home.config import read_config
+
+    # A folder that is no sound home gets no log.
+    home.require_private()
+    read_config(home.config)
+    log = (log_file or home.logs / "node.log").absolute()
+    _say_ready(start_detached(home, log, options, as_json=as_json), as_json=as_json)
+    if not as_json:
+        Console().print(f"Its log is {log}.")
+
+
+def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
+    if as_json:
+        print_json(ready)
+    else:
+        where = ", ".join(ready["addresses"]) or "no port"
+        print(f"{ready['node']} is ready: listens on {where}, answers on {ready['socket']}", flush=True)  # noqa: T201
 
 
 def _take(home: Home, addresses: list[str], listen: str | None) -> None:

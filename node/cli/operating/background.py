@@ -1,0 +1,124 @@
+"""Start a node in the background, and stop the node of a home."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, Final
+
+import typer
+
+from comity.node.cli.terminal.errors import fail
+from comity.node.client.node_errors import NodeUnreachableError
+from comity.node.client.problems import Refused
+from comity.node.client.process_lock import has_process, listening_process
+from comity.node.home.home import Home
+from comity.protocol.errors import ConfigError
+
+LOOK_EVERY_S: Final = 0.05
+"""Seconds between two looks at a node that starts or stops."""
+STOP_S: Final = 60.0
+"""The timeout of `comity node stop`. A node ends after its current commit."""
+
+
+def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
+    """Run `comity node start` in a session of its own, and return its line when the node is ready.
+
+    If the start fails, this command ends with the same error and status. Ctrl-C ends the start, too.
+    """
+    words = [sys.executable, "-P", "-m", "comity.node.cli", "node", "start", "--json", *options]
+    # Unlike a pipe, a file still takes the node's output after this command has ended.
+    with TemporaryFile() as output:
+        try:
+            home.logs.mkdir(mode=0o700, exist_ok=True)
+            errors = log.open("ab")
+        except OSError as exc:
+            raise ConfigError(f"{log}: cannot be written: {exc.strerror}") from exc
+        with errors:
+            process = subprocess.Popen(  # noqa: S603  our own program
+                [*words, f"--home={home.path}", f"--log-file={log}"],
+                stdin=None if "--until-eof" in options else subprocess.DEVNULL,
+                stdout=output,
+                stderr=errors,
+                start_new_session=True,
+            )
+        try:
+            line = _first_line(process, output.fileno())
+        except BaseException:
+            process.terminate()
+            raise
+    if line.get("ready"):
+        return line | {"pid": process.pid, "log": str(log)}
+    status = process.wait()
+    if "error" not in line:
+        raise NodeUnreachableError(
+            f"the node ended with status {status} before it was ready", hint=f"read its log: {log}"
+        )
+    error = line["error"]
+    refusal = Refused(error["code"], error["message"], hint=error["hint"])
+    try:
+        fail(refusal, as_json=as_json)
+    except typer.Exit:
+        raise typer.Exit(status) from None
+
+
+def _first_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
+    """Wait for the first JSON object that a process prints; empty if the process ends without one."""
+    while True:
+        has_ended = process.poll() is not None
+        for line in os.pread(output, os.fstat(output).st_size, 0).split(b"\n")[:-1]:
+            if line.startswith(b"{"):
+                return dict(json.loads(line))
+        if has_ended:
+            return {}
+        time.sleep(LOOK_EVERY_S)
+
+
+def stop_node(home: Home) -> bool:
+    """End the node of a home, and wait. Return whether one ran.
+
+    The system names the process behind the home's socket. An id in a file could be another process's by now.
+
+    Raises:
+        ConfigError: this user or container cannot signal the node.
+        NodeUnreachableError: the node still runs after `STOP_S`.
+    """
+    deadline, was_running, pid = time.monotonic() + STOP_S, False, None
+    while has_process(home.path):
+        was_running = True
+        if time.monotonic() > deadline:
+            cure = (
+                f"`kill -9 {pid}` ends it at once" if pid else "it does not answer, and may still be starting"
+            )
+            raise NodeUnreachableError(
+                f"the node of {home.path} still runs after {STOP_S:g} s", hint=f"read its log; {cure}"
+            )
+        if pid is None:
+            pid = _signal_listener(home)
+        time.sleep(LOOK_EVERY_S)
+    return was_running
+
+
+def _signal_listener(home: Home) -> int | None:
+    """Send SIGTERM to the node, and return its process id; None while it starts or ends."""
+    pid = listening_process(home.socket)
+    if pid is None:
+        return None
+    if pid <= 0:
+        raise ConfigError(
+            f"the node of {home.path} was not stopped, because its process is not known here. It may run in another"
+            " container, or hang. Stop it where it was started"
+        )
+    try:
+        os.kill(pid, signal.SIGTERM)
+    except ProcessLookupError:
+        return None
+    except PermissionError as exc:
+        raise ConfigError(f"the node of {home.path} runs as another user. Stop it as that user") from exc
+    return pid

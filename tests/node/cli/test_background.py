@@ -1,0 +1,51 @@
+"""`comity node start --detach` and `comity node stop`, with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+
+from comity.node.client.process_lock import has_process, listening_process
+from comity.node.fates import fate_of
+from comity.node.home.home import Home
+from comity_process import PIPE, ComityProcess
+from command_line import comity
+from houses import draft, environment, hand_of, join, make_member, short_folder, sign
+
+
+def detach(home: Home, *options: str, status: int = 0) -> tuple[str, str]:
+    """`communicate` fails if the node holds a pipe of the command."""
+    words = ["node", "start", "--detach", "--home", str(home.path), *options]
+    with ComityProcess(words, environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
+        printed = process.communicate(timeout=60)
+    assert process.returncode == status, printed
+    return printed
+
+
+def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
+    with short_folder() as place:
+        home = make_member(place, "clinic.example")
+        join(sign(draft([home]), home), home)
+        stop = ("node", "stop", "--home", home.path, "--json")
+        try:
+            with socket.create_server(("127.0.0.1", 0)) as taken:
+                port = taken.getsockname()[1]
+                output, errors = detach(home, "--listen", f"127.0.0.1:{port}", "--json", status=2)
+            assert str(port) in errors
+            assert json.loads(output)["error"]["code"] == "config_wrong"
+            assert " is ready: listens on " in detach(home)[0]
+            assert hand_of(home).reader().status()["member"] == "clinic.example"
+            pid = listening_process(home.socket)
+            assert pid
+            assert os.getsid(pid) == pid
+        finally:
+            stopped = comity(*stop).json["stopped"]
+        assert stopped
+        assert not has_process(home.path)
+        assert not home.socket.exists()
+        assert "SIGTERM" in (home.logs / "node.log").read_text()
+        assert fate_of("logs/node.log")
+        # This process is no node, although it listens there.
+        with socket.create_server(str(home.socket), family=socket.AF_UNIX):
+            assert not comity(*stop).json["stopped"]
