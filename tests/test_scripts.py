@@ -58,6 +58,16 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
     ]
 
 
+@pytest.mark.parametrize("arguments", [["-h"], ["--all", "--help"]])
+def test_the_help_of_the_demo_installs_nothing(tmp_path: Path, arguments: list[str]) -> None:
+    # The copy lacks the script that installs.
+    (copy := tmp_path / "demo").write_text((ROOT / "scripts/demo").read_text())
+    text = subprocess.check_output(["bash", str(copy), *arguments], text=True)
+    programs = "".join(path.read_text() for path in ROOT.glob("scripts/demo_*/__main__.py"))
+    options = set(re.findall(r'add_argument\(\s*"(--[a-z-]+)', programs))
+    assert set(re.findall(r"^  (--[a-z-]+)", text, re.MULTILINE)) == options
+
+
 def used_by(folder: Path, beside: Path | None = None) -> set[str]:
     """The modules that a folder's programs import or name in a text of their own, as whoever starts one does.
 
