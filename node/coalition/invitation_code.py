@@ -13,7 +13,7 @@ import msgspec
 
 from comity.node.client.problems import Refused
 from comity.node.home.address import dial_addresses
-from comity.protocol.identifiers import Digest, Timestamp, sha256
+from comity.protocol.identifiers import Digest, MemberId, Timestamp, sha256
 
 PREFIX: Final = "comity1"
 SECRET_BYTES: Final = 16
@@ -27,13 +27,14 @@ _CHECK_DIGITS: Final = 8
 _LOOKS_LIKE: Final = re.compile(rf"{PREFIX}([^./]*|.{{64,}})|[0-9a-z]{{64,}}")
 
 
-class Code(msgspec.Struct, frozen=True, array_like=True):
+class Code(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The contents of a code.
 
     Attributes:
         host_key: the transport key of the inviter's node.
         via_key: that of the relay, if `addresses` are a relay's.
         fingerprint: the beginning of the coalition's fingerprint; for a new coalition, of the inviter's key id.
+        founder: the organization that the code is for, if the inviter has named the founders.
     """
 
     host_key: Digest
@@ -42,6 +43,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: Annotated[bytes, msgspec.Meta(min_length=FINGERPRINT_BYTES, max_length=FINGERPRINT_BYTES)]
     until: Timestamp
     secret: Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+    founder: MemberId | None = None
 
 
 def seed_of(secret: bytes) -> bytes:

@@ -21,6 +21,7 @@ from comity.node.coalition.cards import Card, format_card, parse_card
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Member
 from comity.protocol.identifiers import MemberId
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 
@@ -72,6 +73,13 @@ class Offer(msgspec.Struct, frozen=True):
     file: str
 
 
+class Founders(msgspec.Struct, frozen=True):
+    """The named founders. `members` is empty until all have come. The inviter waits for those in `awaited`."""
+
+    members: Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    awaited: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+
+
 class Answer(msgspec.Struct, frozen=True):
     """The state of an invitation. `missing` are members that have not signed; `file` admits the newcomer."""
 
@@ -79,6 +87,7 @@ class Answer(msgspec.Struct, frozen=True):
     offer: Offer | None = None
     missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     file: str = ""
+    founders: Founders = Founders()
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -109,7 +118,7 @@ def unpacked(data: bytes, form: type[T]) -> T:
 class Folder:
     """The folder of one invitation, named by the newcomer's public transport key. Each form has a file there.
 
-    The node writes `Invitation`. The inviter's command writes `Offer`, and holds the lock while it runs.
+    The node writes `Invitation`. The inviter's command writes `Founders` and `Offer`, and holds the lock while it runs.
     The newcomer's command writes `Signed` in its own node directory.
     """
 

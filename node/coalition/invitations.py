@@ -25,6 +25,7 @@ from comity.node.coalition.invitation_forms import (
     REQUEST_BYTES_MAX,
     Answer,
     Folder,
+    Founders,
     Invitation,
     Offer,
     Request,
@@ -193,7 +194,10 @@ class Invitations:
         progress = await self._progress(offer, card) if offer and is_signed else None
         if progress is None and not (is_open or (has_command and is_signed)):
             return Answer("withdrawn" if now < noted.until or is_signed else "expired")
-        return Answer("offered", offer) if offer and not request.signature else progress or Answer("waiting")
+        founders = folder.read(Founders) or Founders()
+        if offer and not request.signature:
+            return Answer("offered", offer, founders=founders)
+        return progress or Answer("waiting", founders=founders)
 
     async def _progress(self, offer: Offer, card: Card) -> Answer | None:
         """The state of the offered draft; None if the inviter has not signed it, or another draft was chosen."""

@@ -265,7 +265,7 @@ def join(
         option(
             "HEX",
             "The fingerprint that the other members tell you, to compare: all 64 digits, or at least the first "
-            "32.",
+            "32. With a code of `invite --member`: the 32 digits of `comity coalition fingerprint`, for scripts.",
         ),
     ] = None,
 ) -> None:
@@ -285,11 +285,7 @@ def join(
     if looks_like_code(given) and not os.path.exists(given):  # noqa: PTH110  a code can be too long for a name
         from comity.node.cli.membership.invited import join_by_code
 
-        if fingerprint is not None:
-            raise ConfigError(
-                "a code has the fingerprint in it. Give the inviter's key with --expect-key instead"
-            )
-        join_by_code(at, given, expect_key, automation)
+        join_by_code(at, given, expect_key, fingerprint, automation)
     elif rest or expect_key or automation:
         raise ConfigError(
             "this is not the code of an invitation. Name one file, without --expect-key and --automation"

@@ -1,4 +1,4 @@
-"""`comity coalition invite`: found a coalition with a partner, or admit a member, without a file."""
+"""`comity coalition invite` and `fingerprint`: found a coalition with partners, or admit a member, without a file."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Signer, number, option
+from comity.node.cli.terminal.options import JsonOption, Signer, argument, number, option
+from comity.node.cli.terminal.output import show
 from comity.protocol.errors import ConfigError
 
 app = new_app()
@@ -32,6 +33,7 @@ AutomationOption = Annotated[
     app,
     "invite",
     "comity coalition invite --name study --asset partner_export",
+    "comity coalition invite --name study --asset partner_export --member clinic.example --member registry.example",
     "comity coalition invite --name study --policy study.toml --taxonomy comity/taxonomy.toml",
     "comity coalition invite --coalition study --expect-key HEX --json",
 )
@@ -59,6 +61,18 @@ def invite(
     minutes: Annotated[int, number(1, 10_080, "Minutes until the code expires.")] = 1_440,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
+    member: Annotated[
+        list[str] | None,
+        option(
+            "DOMAIN", "With --name: a newcomer that gets a code of its own. May be repeated, for up to 12."
+        ),
+    ] = None,
+    fingerprint: Annotated[
+        str | None,
+        option(
+            "HEX", "With --member, for scripts, in place of the question: see `comity coalition fingerprint`."
+        ),
+    ] = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
 
@@ -68,10 +82,17 @@ def invite(
     The code is a secret, and works once. Compare the organization keys with the newcomer over another channel, such as
     a phone call. Only then does the newcomer get the members and the rules. Ctrl-C withdraws the invitation.
 
-    With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
-    """
-    from comity.node.cli.membership.inviting import Founding, run_invitation
+    With --name and --member, up to 13 organizations found a coalition. When all have used their codes, everybody
+    compares one fingerprint of all keys. If one of them declines or does not come, nothing is founded.
 
+    With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
+    With --member, the stages are invited, arrived, gathered, signed and joined.
+    """
+    from comity.node.cli.membership.invitation_steps import expected_fingerprint
+    from comity.node.cli.membership.inviting import Founding, invite_founders, run_invitation
+
+    if fingerprint is not None and not member:
+        raise ConfigError("--fingerprint is for named founders: add --member, or give --expect-key instead")
     if not name and (asset or purpose or policy or taxonomy or automation):
         raise ConfigError(
             "--asset, --purpose, --policy, --taxonomy and --automation are for a new coalition: add --name"
@@ -82,4 +103,34 @@ def invite(
             " --purpose research, or give --policy FILE"
         )
     founding = Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy) if name else None
-    run_invitation(at, founding, minutes, expect_key, automation)
+    if not member:
+        run_invitation(at, founding, minutes, expect_key, automation)
+    elif founding is None:
+        raise ConfigError(
+            "--member is for a new coalition: add --name. To admit one newcomer, leave out --member"
+        )
+    else:
+        invite_founders(
+            at, founding, member, minutes, expected_fingerprint(at, fingerprint, expect_key), automation
+        )
+
+
+@command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")
+def fingerprint_of_cards(
+    cards: Annotated[
+        list[Path], argument("CARD", "The card.toml of each founder, including yours, in any order.")
+    ],
+    as_json: JsonOption = False,
+) -> None:
+    """Compute the fingerprint of all founders' keys, for scripts that found a coalition by invitation.
+
+    Give it as --fingerprint to `invite --member` and to `join CODE`. Get the cards over a channel that you trust.
+    """
+    from comity.node.coalition.cards import read_card, require_distinct
+    from comity.node.coalition.invitation_fingerprint import founders_fingerprint, in_groups
+
+    founders = [read_card(path) for path in cards]
+    require_distinct(founders)
+    fingerprint = founders_fingerprint(card.entry().member() for card in founders)
+    value = {"fingerprint": fingerprint.hex(), "members": sorted(card.member for card in founders)}
+    show(value, as_json, lambda out: out.print(in_groups(fingerprint)))

@@ -21,6 +21,7 @@ from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
 from comity.node.coalition.view import standing_of, taxonomy_of
 from comity.node.home.address import is_local
 from comity.node.maintenance.joining import Joined, join_coalition
@@ -29,7 +30,7 @@ from comity.node.messages.escaping import word
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import Hand
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.governance import PublicKey, Taxonomy
+from comity.protocol.governance import Member, PublicKey, Taxonomy
 
 
 def tell(at: Signer, *lines: str) -> None:
@@ -81,6 +82,61 @@ def require_compared(at: Signer, own: Card, other: Card, expected: str, question
         tell(at, f"Have {other.member} read its key to you over another channel, such as a phone call.")
         if not typer.confirm(f"Have you compared the keys, and {question}?"):
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
+
+
+def expected_fingerprint(at: Signer, given: str | None, expect_key: str) -> bytes | None:
+    """The value of `--fingerprint`; None if the person at the terminal compares the founders' fingerprint.
+
+    Raises:
+        ConfigError: it is malformed, or nobody can compare.
+    """
+    source = "`comity coalition fingerprint` computes it from the cards of all founders"
+    if expect_key:
+        raise ConfigError(
+            f"--expect-key checks one key, but named founders check all keys. Give --fingerprint instead: {source}"
+        )
+    if given is None:
+        if at.can_ask:
+            return None
+        raise ConfigError(
+            "nothing was signed, because nobody can be asked to compare the fingerprint. Run the command on a"
+            f" terminal, without --json; or give --fingerprint: {source}"
+        )
+    digits = "".join(given.split()).lower()
+    if not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS}}}", digits):
+        raise ConfigError(f"--fingerprint: give all {FINGERPRINT_DIGITS} hex digits. {source}")
+    return bytes.fromhex(digits)
+
+
+def show_founders(at: Signer, members: Sequence[Member]) -> bytes:
+    """Show the founders and their fingerprint, and return the fingerprint."""
+    fingerprint = founders_fingerprint(members)
+    tell(
+        at,
+        f"All {len(members)} founders have come:",
+        *(f"  {member.id}, with assets of {', '.join(member.namespaces)}" for member in members),
+        f"Fingerprint of all keys: {in_groups(fingerprint)}",
+        "Compare all its digits with every founder over another channel, such as a conference call.",
+    )
+    return fingerprint
+
+
+def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
+    """Go on only if the founders' fingerprint is the expected one, or the person says so.
+
+    Raises:
+        Refused: `invitation_declined`.
+    """
+    if expected is None:
+        if not typer.confirm(f"Does every founder see {in_groups(fingerprint)}, and {question}?"):
+            raise Refused("invitation_declined", "you have declined. No configuration version was signed")
+    elif fingerprint != expected:
+        raise Refused(
+            "invitation_declined",
+            f"the founders have the fingerprint {in_groups(fingerprint)}, not the expected one. No configuration"
+            " version was signed",
+            hint="check the cards that you computed it from. Otherwise somebody may have copied or swapped a code",
+        )
 
 
 def own_card(hand: Hand, key: PublicKey, others: Sequence[str]) -> Card:
@@ -140,7 +196,7 @@ def finish(at: Signer, hand: Hand, joined: Joined, automation: str) -> None:
             at,
             "The running node has opened it."
             if joined.told
-            else f"Next: comity node start --home {hand.home.word}",
+            else f"Next: comity node start --detach --home {hand.home.word}",
         )
     proposed = automation or next(iter(classes_for(member, taxonomy_of(file, file.epochs[-1]), "")), "")
     later = (

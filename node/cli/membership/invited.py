@@ -31,9 +31,11 @@ from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
 from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
 from comity.node.coalition.invitation_code import Code, parse_code, seed_of
+from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.coalition.invitation_forms import (
     Answer,
     Folder,
+    Founders,
     Introduction,
     Offer,
     Request,
@@ -54,20 +56,25 @@ ANSWER_S: Final = 60.0
 PAUSE_S_MAX: Final = 3.0
 """The longest pause between two requests. It grows with the wait, which can last days."""
 _OR_FILE: Final = ". Once all have signed, you can also join with the coalition.toml of any member"
+_GATHERED: Final = "gathered"
+"""An answer with the list of all founders has reached this stage, besides its own."""
 _NEW: Final = "ask the inviter for a new code"
 
 
-def join_by_code(at: Signer, text: str, expect_key: str, automation: str) -> None:
+def join_by_code(
+    at: Signer, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
+) -> None:
     """Get the draft, show it, sign it, and wait for the file in which it is in force."""
     code, hand = parse_code(text), at.hand()
     hand.require_made()
+    _require_fitting(code, hand, expect_fingerprint)
     key = guest_key(seed_of(code.secret))
     folder, visit = Folder.of(hand.home, key), _Visit(at, hand, code)
     signed = folder.read(Signed)
     if signed is None:
         if now() >= code.until:
             raise _expired(code)
-        signed = _sign(visit, key + code.host_key, steps.expected_digits(at, expect_key), automation)
+        signed = _sign(visit, key + code.host_key, expect_key, expect_fingerprint, automation)
         folder.make()
         folder.write(signed)
     for each in memberships(hand.home):
@@ -83,22 +90,47 @@ def join_by_code(at: Signer, text: str, expect_key: str, automation: str) -> Non
     steps.finish(at, hand, joined, automation)
 
 
+def _require_fitting(code: Code, hand: Hand, expect_fingerprint: str | None) -> None:
+    if code.founder is None:
+        if expect_fingerprint is not None:
+            raise ConfigError(
+                "a code has the fingerprint in it. Give the inviter's key with --expect-key instead"
+            )
+    elif code.founder != hand.config().member:
+        raise Refused(
+            "code_wrong",
+            f"the code is for {code.founder}, and you are {hand.config().member}",
+            hint="ask the inviter for your own code; this code is not used up",
+        )
+
+
 def _expired(code: Code) -> Refused:
     return Refused("invitation_expired", f"the code has expired at {when(code.until)}", hint=_NEW)
 
 
-def _sign(visit: _Visit, context: bytes, expected: str, automation: str) -> Signed:
-    """Introduce this organization, and sign the draft if the person, or `--expect-key`, agrees."""
+def _sign(
+    visit: _Visit, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
+) -> Signed:
+    """Introduce this organization, and sign the draft if the person, or the expected value, agrees."""
     at, hand, code = visit.at, visit.hand, visit.code
+    expected_key = "" if code.founder else steps.expected_digits(at, expect_key)
+    expected = steps.expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
     author = hand.organization(at.organization_key, None)
     own = steps.own_card(hand, author.signer.public, code.addresses)
     if own.transport_key == code.host_key:
         raise ConfigError("this node has made the code itself. Give it to the organization that you invite")
     request = Request(Introduction.of(own, author.signer, context))
-    steps.tell(
-        at, "Read your organization key to the inviter:", steps.key_line(own.member, own.organization_key)
-    )
-    inviter, file, draft = _checked(visit.until("offered", request).offer, code, context, own)
+    compared = None
+    if code.founder:
+        steps.tell(
+            at, "Keep this command running. When all founders have come, it shows a fingerprint to compare."
+        )
+        compared = _shown_fingerprint(at, visit.until(_GATHERED, request).founders, own)
+    else:
+        steps.tell(
+            at, "Read your organization key to the inviter:", steps.key_line(own.member, own.organization_key)
+        )
+    inviter, file, draft = _checked(visit.until("offered", request).offer, code, context, own, compared)
     try:
         require_new_name(hand.home, file)
     except ComityError:
@@ -109,12 +141,26 @@ def _sign(visit: _Visit, context: bytes, expected: str, automation: str) -> Sign
     if not at.as_json:
         _say_offer(Console(), inviter, file, draft)
     warn(newly_shared(hand, file), strict=False)
+    question = "do you sign these members and rules"
     try:
-        steps.require_compared(at, own, inviter, expected, "do you sign these members and rules")
+        if compared is None:
+            steps.require_compared(at, own, inviter, expected_key, question)
+        else:
+            steps.require_same_fingerprint(compared, expected, question)
     except Refused:
         visit.end(Request(request.newcomer, ended="declined"))
         raise
     return Signed(draft.id, _signed(request, file, author, own))
+
+
+def _shown_fingerprint(at: Signer, founders: Founders, own: Card) -> bytes:
+    """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
+    if own.entry().member() not in founders.members:
+        raise ConfigError(
+            f"the inviter's list of founders lacks {own.member} with your key, so nothing was signed. Tell the"
+            " inviter: somebody may have swapped the code"
+        )
+    return steps.show_founders(at, founders.members)
 
 
 def _signed(request: Request, file: CoalitionFile, author: Author, own: Card) -> Request:
@@ -128,7 +174,7 @@ def _signed(request: Request, file: CoalitionFile, author: Author, own: Card) ->
 
 
 def _checked(
-    offer: Offer | None, code: Code, context: bytes, own: Card
+    offer: Offer | None, code: Code, context: bytes, own: Card, compared: bytes | None = None
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
     """The inviter's card, file and draft, if they fit the code and admit this organization as its card says.
 
@@ -146,7 +192,16 @@ def _checked(
     pins = [fingerprint(file.roots(number)) for number in range(len(file.epochs))] or [key_id(key)]
     keys = [k for member in body.members if member.id == inviter.member for k in member.keys]
     is_author = (draft.header.member, draft.header.key) == (inviter.member, key_id(key))
+    if compared is None:
+        are_compared = bool(file.epochs) or {member.id for member in body.members} <= {
+            own.member,
+            inviter.member,
+        }
+    else:
+        are_compared = founders_fingerprint(body.members) == compared
     problems = {
+        "it has other founders than those whose keys you compare": not are_compared,
+        "the code is for a new coalition, and this coalition exists": code.founder and file.epochs,
         "it does not fit the fingerprint in the code": not any(
             pin.startswith(code.fingerprint) for pin in pins
         ),
@@ -212,7 +267,7 @@ class _Visit:
                             await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S), Answer
                         )
                         self.has_answered = True
-                        if stage in ("", answer.stage):
+                        if stage in ("", answer.stage, _GATHERED if answer.founders.members else ""):
                             return answer
                         shown.told(f"Waiting for {self._awaited(answer)}")
                         await trio.sleep(min((trio.current_time() - began) / 10, PAUSE_S_MAX))
@@ -234,6 +289,15 @@ class _Visit:
     def _awaited(self, answer: Answer) -> str:
         """Raises: Refused: the invitation has ended."""
         match answer.stage:
+            case "waiting" if answer.founders.awaited:
+                return ", ".join(answer.founders.awaited)
+            case "withdrawn" if self.code.founder:
+                raise Refused(
+                    "invitation_withdrawn",
+                    "the invitation has ended: a founder has declined or is missing, or the inviter has withdrawn it."
+                    " You have not joined",
+                    hint=_NEW,
+                )
             case "waiting" | "proposed":
                 return f"the signatures of {', '.join(answer.missing)}" if answer.missing else "the inviter"
             case "used":

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -36,7 +37,7 @@ from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
 from comity.node.coalition.governance_names import epoch_warnings
 from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
-from comity.node.coalition.invitation_forms import Folder, Introduction, Invitation, Offer, Request
+from comity.node.coalition.invitation_forms import Folder, Founders, Introduction, Invitation, Offer, Request
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.signed_successors import keep_to_successor
@@ -46,9 +47,9 @@ from comity.node.home.address import is_local
 from comity.node.signing.hand import Hand, decoded, now
 from comity.protocol.envelope import Signature, SignedRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Taxonomy
+from comity.protocol.governance import Member, Taxonomy
 from comity.protocol.identifiers import Code as Word
-from comity.protocol.identifiers import ShortText, has_form
+from comity.protocol.identifiers import MemberId, ShortText, has_form
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.spelling import whole_pattern
 
@@ -92,32 +93,54 @@ class Founding:
         return cls(name, classes, sources)
 
 
+@dataclass(frozen=True, slots=True)
+class _OpenCode:
+    """A code that the node answers. `context` is that of the newcomer's introduction, and `via` is the relay."""
+
+    code: Code
+    folder: Folder
+    context: bytes
+    via: str
+
+    def offer(self, author: Author, own: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+        """Give the newcomer the draft, without the inviter's signature."""
+        blank = tuple(replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures)
+        offered = format_coalition(replace(file, draft=replace(draft, signatures=blank)))
+        self.folder.write(Offer(Introduction.of(own, author.signer, self.context + draft.id), offered))
+
+
+@contextmanager
+def _open_code(
+    hand: Hand, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
+) -> Generator[_OpenCode]:
+    secret = secrets.token_bytes(SECRET_BYTES)
+    key = guest_key(seed_of(secret))
+    folder = Folder.of(hand.home, key)
+    with folder.attended():
+        way = hand.operator().invite(InvitationForm(key.hex(), until, hand.asks if held else ""))
+        pin = (fingerprint(held.roots()) if held else key_id(own.organization_key))[:FINGERPRINT_BYTES]
+        via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
+        code = Code(own.transport_key, via_key, addresses, pin, until, secret, founder)
+        yield _OpenCode(code, folder, key + own.transport_key, way["via"])
+
+
 def run_invitation(
     at: Signer, founding: Founding | None, minutes: int, expect_key: str, automation: str
 ) -> None:
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
     hand, expected = at.hand(), steps.expected_digits(at, expect_key)
-    member, found = hand.config().member, taken_part_in(hand.home)
     if founding is None:
         hand = _admitting(at, hand)
-    elif any(each.file.name == founding.name and each.belonging.part == "member" for each in found):
-        raise ConfigError(
-            f"you have a coalition named {founding.name} already. To admit a member, leave out --name"
-        )
     else:
-        steps.classes_for(member, founding.taxonomy, automation)
+        _require_foundable(hand, founding, automation)
     held = hand.coalition() if founding is None else None
     author = hand.organization(at.organization_key, held.coalition if held else None)
     own = _card_of(hand, author, held)
-    secret, until = secrets.token_bytes(SECRET_BYTES), now() + 60 * minutes
-    key = guest_key(seed_of(secret))
-    folder, context = Folder.of(hand.home, key), key + own.transport_key
-    with folder.attended():
-        way = hand.operator().invite(InvitationForm(key.hex(), until, hand.asks if held else ""))
-        pin = (fingerprint(held.roots()) if held else key_id(own.organization_key))[:FINGERPRINT_BYTES]
-        via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
-        _say_code(at, Code(own.transport_key, via_key, addresses, pin, until, secret), own, way["via"])
-        card = _awaited(at, folder, until, "the newcomer", lambda _: True).newcomer.proven(context)
+    until = now() + 60 * minutes
+    with _open_code(hand, own, held, until) as opened:
+        _say_code(at, opened.code, own, opened.via)
+        _, request = _awaited(at, {"the newcomer": opened.folder}, until, to_sign=False)
+        card = request.newcomer.proven(opened.context)
         arrived = {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}
         _stage(
             at,
@@ -125,22 +148,105 @@ def run_invitation(
             f"{card.member} has used the code. It will write assets of {', '.join(card.namespaces)}.",
         )
         steps.require_compared(at, own, card, expected, f"do you admit {card.member}")
-        file, draft = _drafted(hand, author, own, card, founding)
-        notes = [*consequences(hand, file), *(each["message"] for each in epoch_warnings(file))]
-        steps.tell(at, *notes, f"{card.member} now gets the members and the rules.")
-        warn(notes if at.as_json else [], strict=False)
-        blank = tuple(replace(each, value=bytes(len(each.value))) for each in draft.signatures)
-        offered = format_coalition(replace(file, draft=replace(draft, signatures=blank)))
-        folder.write(Offer(Introduction.of(own, author.signer, context + draft.id), offered))
-        request = _awaited(
-            at, folder, until, f"{card.member} to sign", lambda r: bool(r.signature or r.ended)
-        )
+        file, draft = _drafted(hand, author, own, [card], founding)
+        _say_draft(at, hand, file, card.member)
+        opened.offer(author, own, file, draft)
+        _, request = _awaited(at, {card.member: opened.folder}, until, to_sign=True)
         file = _with_signature(file, draft, card, request)
         if founding is None:
             _propose(at, hand, file, card.member)
             return
         joined = steps.take(hand, file)
     steps.finish(at, hand, joined, automation)
+
+
+def invite_founders(
+    at: Signer, founding: Founding, names: list[str], minutes: int, expected: bytes | None, automation: str
+) -> None:
+    """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
+    hand = at.hand()
+    _require_newcomers(names, hand.config().member)
+    _require_foundable(hand, founding, automation)
+    author = hand.organization(at.organization_key, None)
+    own, until = _card_of(hand, author, None), now() + 60 * minutes
+    with ExitStack() as stack:
+        codes = {name: stack.enter_context(_open_code(hand, own, None, until, name)) for name in names}
+        _say_codes(at, codes)
+        cards = _gathered(at, codes, until)
+        members = tuple(card.entry().member() for card in (own, *cards.values()))
+        _announce(codes, Founders(members))
+        compared = steps.show_founders(at, members)
+        _stage(at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()})
+        steps.require_same_fingerprint(compared, expected, f"do you found {founding.name} with them")
+        file, draft = _drafted(hand, author, own, list(cards.values()), founding)
+        _say_draft(at, hand, file, "Each newcomer")
+        for opened in codes.values():
+            opened.offer(author, own, file, draft)
+        for name, request in _replies(at, codes, until, members):
+            file = _with_signature(file, file.draft or draft, cards[name], request)
+            _stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
+        joined = steps.take(hand, file)
+    steps.finish(at, hand, joined, automation)
+
+
+def _require_newcomers(names: list[str], inviter: str) -> None:
+    for name in names:
+        if not has_form(name, MemberId):
+            raise ConfigError(f"--member {name}: name one organization by its domain in lower case")
+        if name == inviter:
+            raise ConfigError(f"--member {name}: this is your own organization. Name only the newcomers")
+        if names.count(name) > 1:
+            raise ConfigError(f"--member {name} is repeated. Name each newcomer once")
+    if len(names) >= MEMBERS_MAX:
+        raise ConfigError(
+            f"a coalition has at most {MEMBERS_MAX} members, including you. Name at most {MEMBERS_MAX - 1} newcomers"
+        )
+
+
+def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
+    names = [held.file.name for held in taken_part_in(hand.home) if held.belonging.part == "member"]
+    if founding.name in names:
+        raise ConfigError(
+            f"you have a coalition named {founding.name} already. To admit a member, leave out --name"
+        )
+    steps.classes_for(hand.config().member, founding.taxonomy, automation)
+
+
+def _gathered(at: Signer, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
+    """Wait for the card of each newcomer.
+
+    Raises:
+        Refused: `invitation_used`: another organization has used a code.
+    """
+    cards: dict[str, Card] = {}
+    for name, request in _replies(at, codes, until, ()):
+        card = cards[name] = request.newcomer.proven(codes[name].context)
+        if card.member != name:
+            raise Refused(
+                "invitation_used",
+                f"{card.member} has used the code of {name}. Nothing was founded",
+                hint="somebody has copied the code. Invite again, and send the codes over another channel",
+            )
+        arrived = {"stage": "arrived", "member": name, "key": card.organization_key.value.hex()}
+        _stage(at, arrived, f"{name} has used its code.")
+    return dict(sorted(cards.items()))
+
+
+def _announce(codes: dict[str, _OpenCode], founders: Founders) -> None:
+    for opened in codes.values():
+        opened.folder.write(founders)
+
+
+def _replies(
+    at: Signer, codes: dict[str, _OpenCode], until: int, members: tuple[Member, ...]
+) -> Generator[tuple[str, Request]]:
+    """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
+    awaited = {name: opened.folder for name, opened in codes.items()}
+    while awaited:
+        _announce(codes, Founders(members, tuple(awaited)))
+        name, request = _awaited(at, awaited, until, to_sign=bool(members))
+        del awaited[name]
+        yield name, request
 
 
 def _admitting(at: Signer, hand: Hand) -> Hand:
@@ -221,24 +327,52 @@ def _say_code(at: Signer, code: Code, own: Card, via: str) -> None:
         "Keep this command running. Read your organization key to the newcomer:",
         steps.key_line(own.member, key),
     )
+    _warn_if_local(code)
+
+
+def _say_codes(at: Signer, codes: dict[str, _OpenCode]) -> None:
+    texts = {name: format_code(opened.code) for name, opened in codes.items()}
+    first = next(iter(codes.values())).code
+    _stage(
+        at,
+        {"stage": "invited", "codes": texts, "until": first.until},
+        *(line for name, text in texts.items() for line in (f"For {name}:", text)),
+        f"Give each code only to its newcomer: `comity coalition join CODE`. It works once, until {when(first.until)}.",
+        f"The newcomers connect to {' or '.join(first.addresses)}.",
+        "Keep this command running. When all have come, everybody sees one fingerprint to compare.",
+    )
+    _warn_if_local(first)
+
+
+def _say_draft(at: Signer, hand: Hand, file: CoalitionFile, receiver: str) -> None:
+    notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
+    steps.tell(at, *notes, f"{receiver} now gets the members and the rules.")
+    warn(notes if at.as_json else [], strict=False)
+
+
+def _warn_if_local(code: Code) -> None:
     if all(map(is_local, code.addresses)):
         cure = "Otherwise let the other side invite you, or start the node with --address HOST:PORT"
         warn([f"the code works only on this machine. {cure}"], strict=False)
 
 
-def _awaited(
-    at: Signer, folder: Folder, until: int, whom: str, is_ready: Callable[[Request], bool]
-) -> Request:
-    """Wait until the node has noted a request of the newcomer. The node may restart meanwhile.
+def _awaited(at: Signer, folders: dict[str, Folder], until: int, *, to_sign: bool) -> tuple[str, Request]:
+    """Wait until the node has noted a request of one of some newcomers. The node may restart meanwhile.
 
     Raises:
         Refused: `invitation_expired`.
     """
+    whom = ", ".join(folders) + (" to sign" if to_sign else "")
     with work(f"Waiting for {whom}", as_json=at.as_json):
         while now() < until:
-            noted = folder.read(Invitation)
-            if noted is not None and noted.request is not None and is_ready(noted.request):
-                return noted.request
+            for name, folder in folders.items():
+                noted = folder.read(Invitation)
+                request = noted.request if noted else None
+                if request is None:
+                    continue
+                is_ready = bool(request.signature or request.ended) if to_sign else True
+                if is_ready:
+                    return name, request
             time.sleep(LOOK_EVERY_S)
     raise Refused(
         "invitation_expired", f"the code has expired while you waited for {whom}", hint="invite again"
@@ -246,15 +380,15 @@ def _awaited(
 
 
 def _drafted(
-    hand: Hand, author: Author, own: Card, card: Card, founding: Founding | None
+    hand: Hand, author: Author, own: Card, cards: list[Card], founding: Founding | None
 ) -> tuple[CoalitionFile, SignedRecord]:
-    require_distinct([own, card])
+    require_distinct([own, *cards])
     if founding is None:
         _require_no_proposal(hand)
-        file = draft_successor(hand.coalition(), author, now(), cards=[card])
+        file = draft_successor(hand.coalition(), author, now(), cards=cards)
     else:
         file = drafts.draft_genesis(
-            founding.name, [own, card], founding.taxonomy, founding.policies, author, now()
+            founding.name, [own, *cards], founding.taxonomy, founding.policies, author, now()
         )
     file = drafts.sign_draft(file, author, own, now())
     if file.draft is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import select
 import signal
 import time
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import reduce
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +23,13 @@ import trio
 
 from comity.gossip.guests import guest_key
 from comity.gossip.libp2p_guests import visit
-from comity.node.cli.membership.invited import _checked
+from comity.node.cli.membership import inviting
+from comity.node.cli.membership.invited import _checked, _shown_fingerprint
+from comity.node.cli.terminal.options import Signer
 from comity.node.coalition.coalition_file import parse_coalition
 from comity.node.coalition.invitation_code import Code, format_code, parse_code, seed_of
-from comity.node.coalition.invitation_forms import Answer, Introduction, Request, unpacked
+from comity.node.coalition.invitation_fingerprint import founders_fingerprint
+from comity.node.coalition.invitation_forms import Answer, Founders, Introduction, Request, unpacked
 from comity.node.coalition.memberships import memberships
 from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.view import policies_of
@@ -275,6 +280,102 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     assert stolen.last(1)["error"]["code"] == "invitation_withdrawn"
     assert not any(study_of(home) for home in (clinic, institute, thief))
     assert len(list(clinic.invitations.glob("*/offer"))) == 1
+
+
+def named(*homes: Home) -> list[str]:
+    return [f"--member={card_of(home).member}" for home in homes]
+
+
+def fingerprint_of(*homes: Home) -> str:
+    return comity("coalition", "fingerprint", *(home.card for home in homes)).output.strip()
+
+
+def codes_of(inviter: Running) -> list[str]:
+    return re.findall(r"comity1\w+", inviter.until("until"))
+
+
+def test_six_homes_found_a_coalition_with_three_commands_each(
+    town: Town, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(town.place)
+    homes = [Home(town.place / f"m{number}") for number in range(6)]
+    for home, address in zip(homes, [f"127.0.0.1:{free_ports(1)[0]}", *["none"] * 5], strict=True):
+        comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
+    town.start(*homes)
+    fingerprint, automation = fingerprint_of(*reversed(homes)), "--automation=data-steward"
+    inviter = town.run(homes[0], "coalition", *STUDY, *named(*homes[1:]), automation, terminal=True)
+    codes = codes_of(inviter)
+    scripts = [
+        town.run(home, "coalition", "join", code, "--fingerprint", fingerprint, automation)
+        for home, code in zip(homes[2:], codes[1:], strict=True)
+    ]
+    # One newcomer is killed before it signs, and another after it has signed.
+    person = town.run(homes[1], "coalition", "join", codes[0], terminal=True)
+    person.until(fingerprint)
+    person.process.kill()
+    assert not list(homes[0].invitations.glob("*/offer"))
+    inviter.answer(f"Does every founder see {fingerprint}", "y")
+    inviter.until("m5.example has signed")
+    scripts.pop().process.kill()
+    person = town.run(homes[1], "coalition", "join", codes[0], automation, terminal=True)
+    person.answer(f"Does every founder see {fingerprint}", "y")
+    inviter.end()
+    for newcomer in (person, *scripts, town.run(homes[5], "coalition", "join", codes[4], automation)):
+        assert "The running node has opened it" in newcomer.end()
+    assert len({study_of(home).file.coalition for home in homes}) == 1
+    assert len(study_of(homes[5]).file.in_force) == 6
+    wait_for(lambda: all(sees(homes[0], home) for home in homes[1:]))
+    assert "is used" in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
+
+
+def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    clinic = town.member("clinic", has_port=True)
+    north, south = (make_member(town.place, f"{name}.example") for name in ("north", "south"))
+    town.start(clinic)
+    fingerprint = fingerprint_of(clinic, north, south)
+    right, wrong = f"--fingerprint={fingerprint}", f"--fingerprint={fingerprint_of(clinic, north)}"
+    invite = ("coalition", *STUDY, *named(north, south), "--json")
+    for problem, options in {
+        "nobody can be asked": [],
+        "all 32": [right[:-5]],
+        "checks one key": [right, "--expect-key", key_of(north)],
+        "your own": [right, *named(clinic)],
+        "repeated": [right, *named(north)],
+        "lower case": [right, "--member=a.example,b.example"],
+        "at most 12": [right, *(f"--member=m{number}.example" for number in range(11))],
+    }.items():
+        assert problem in comity(*invite, *options, "--home", clinic.path, status=2).errors
+
+    inviter = town.run(clinic, *invite, right)
+    for_north, for_south = codes_of(inviter)
+    assert "is for south" in comity("coalition", "join", for_south, "--home", north.path, status=1).errors
+    willing = town.run(north, "coalition", "join", for_north, right)
+    code, own = parse_code(for_south), card_of(south)
+    offer = ask(code, introduced(code, south), "offered").offer
+    for compared in (None, bytes(16)):
+        with pytest.raises(ConfigError, match="other founders"):
+            _checked(offer, code, context_of(code), own, compared)
+    impostor = replace(own, organization_key=card_of(north).organization_key)
+    with pytest.raises(ConfigError, match="with your key"):
+        _shown_fingerprint(Signer(), Founders((impostor.entry().member(),)), own)
+    assert len({founders_fingerprint([card.entry().member()]) for card in (own, impostor)}) == 2
+    inviter.until("signed")
+    assert "not the expected" in town.run(south, "coalition", "join", for_south, wrong).end(1)
+    assert "south.example has declined" in inviter.end(1)
+    assert "You have not joined" in willing.end(1)
+
+    for problem, users in {
+        "not the expected": (north, south),
+        "has used the code of north": (south,),
+    }.items():
+        inviter = town.run(clinic, *invite, wrong)
+        for code, home in zip(map(parse_code, codes_of(inviter)), users, strict=False):
+            ask(code, introduced(code, home))
+        assert problem in inviter.end(1)
+    monkeypatch.setattr(inviting, "now", count(int(time.time()), 40).__next__)
+    expired = comity(*invite, right, "--minutes=1", "--home", clinic.path, status=1)
+    assert "waited for north.example, south.example" in expired.errors
+    assert not any(study_of(home) for home in (clinic, north, south))
 
 
 def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town, *, thorough: bool) -> None:
