@@ -27,6 +27,16 @@ AutomationOption = Annotated[
         "After joining, issue the credential for automation with this class of authority, without asking.",
     ),
 ]
+MembersOption = Annotated[
+    list[str] | None,
+    option("DOMAIN", "With --name: a newcomer that gets a code of its own. May be repeated, for up to 12."),
+]
+FingerprintOption = Annotated[
+    str | None,
+    option(
+        "HEX", "With --member, for scripts, in place of the question: see `comity coalition fingerprint`."
+    ),
+]
 
 
 @command(
@@ -61,18 +71,8 @@ def invite(
     minutes: Annotated[int, number(1, 10_080, "Minutes until the code expires.")] = 1_440,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
-    member: Annotated[
-        list[str] | None,
-        option(
-            "DOMAIN", "With --name: a newcomer that gets a code of its own. May be repeated, for up to 12."
-        ),
-    ] = None,
-    fingerprint: Annotated[
-        str | None,
-        option(
-            "HEX", "With --member, for scripts, in place of the question: see `comity coalition fingerprint`."
-        ),
-    ] = None,
+    member: MembersOption = None,
+    fingerprint: FingerprintOption = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
 

@@ -55,6 +55,14 @@ ListenOption = Annotated[
     str | None,
     option("ADDRESS", "The address where the node listens, if it differs from the one that --address gives."),
 ]
+DetachOption = Annotated[
+    bool,
+    flag(
+        "--detach",
+        "Run the node in the background, and return when it is ready. Without --log-file, the log goes to"
+        " logs/node.log in the node directory.",
+    ),
+]
 NamespacesOption = Annotated[
     list[str] | None,
     option("DOMAIN", "Another domain in which the organization writes assets. May be repeated."),
@@ -178,14 +186,7 @@ def start(
     ] = False,
     address: PartnersAddressOption = None,
     listen: ListenOption = None,
-    detach: Annotated[
-        bool,
-        flag(
-            "--detach",
-            "Run the node in the background, and return when it is ready. Without --log-file, the log goes to"
-            " logs/node.log in the node directory.",
-        ),
-    ] = False,
+    detach: DetachOption = False,
 ) -> None:
     """Run the node until Ctrl-C or `comity node stop`. It prints one line when it is ready.
 
