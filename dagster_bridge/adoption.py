@@ -213,7 +213,7 @@ def _found(
                 )
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
-                why = f"it is in audit mode. Enforce it first: comity observe end {shown}"
+                why = f"it is in audit mode. Enforce it first: comity audit-mode end {shown}"
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             say(f"looking at {shown} ({number} of {len(keys)})")

@@ -39,7 +39,7 @@ from comity.node.cli.rules import (
 )
 from comity.node.cli.running import adopt, dev, launch, preview
 from comity.node.cli.running import exec as exec_command
-from comity.node.cli.terminal.commands import Commands
+from comity.node.cli.terminal.commands import HELP_ALL, Commands
 
 app = typer.Typer(
     name="comity",
@@ -102,6 +102,16 @@ for module in (
     worker,
 ):
     app.add_typer(module.app)
+app.add_typer(observe.app, name="observe")
+app.add_typer(transition.waiving)
+app.add_typer(verification.invalidating)
+
+
+def _print_all(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so
+    if value:
+        context.meta[HELP_ALL] = True
+        typer.echo(context.get_help())
+        raise typer.Exit
 
 
 def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
@@ -116,6 +126,9 @@ def _options(
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
+    help_all: Annotated[
+        bool, typer.Option("--help-all", callback=_print_all, is_eager=True, help="List all commands.")
+    ] = False,
 ) -> None:
     """Options of `comity` itself."""
-    del version  # its callback has printed it
+    del version, help_all  # their callbacks have printed the answers

@@ -123,5 +123,5 @@ def read_observed(home: Path) -> Observed:
         return Observed(msgspec.json.decode(data, type=tuple[str, ...]))
     except msgspec.DecodeError as exc:
         raise ConfigError(
-            f"{path} is not what `comity observe` writes: {exc}. Delete it to enforce all policy"
+            f"{path} is not what `comity audit-mode` writes: {exc}. Delete it to enforce all policy"
         ) from exc

@@ -79,7 +79,7 @@ def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
     for asset in unrecorded(core, lists, realm)[:1]:
         name, is_on = named_here(core, asset), core.observed().covers(asset)
         message = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
-        first = f"run `comity observe end {word(name)}`, and " * is_on
+        first = f"run `comity audit-mode end {word(name)}`, and " * is_on
         raise Refused("input_without_lineage", message, 409, f"{first}materialize {name} again")
     restore = core.restored.unconfirmed()
     if restore is None:

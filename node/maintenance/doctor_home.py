@@ -394,7 +394,7 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
         return
     if observed.patterns:
         said = f"audit mode is on for {observed.words()}: no policy is enforced there"
-        yield warning("observation", said, "comity observe report")
+        yield warning("observation", said, "comity audit-mode report")
     else:
         yield ok("observation", "policy is enforced for all assets")
 

@@ -18,19 +18,20 @@ NEED_COALITION: Final = _listed(
     coalition show, coalition succeed, coalition upgrade, coalition withdraw, credential issue, lineage carry,
     lineage export, lineage show, owner-policy publish, policy publish, policy test, preview accept, reference endorse,
     reference publish, reference withdraw, release approve, release show, release withdraw, transition publish,
-    transition withdraw, verification list, verification withdraw"""
+    transition withdraw, verification list, verification withdraw, waive"""
 )
 """Commands that may have to be told which coalition is meant. Commands that act in all coalitions are not listed."""
 LOOKING: Final = _listed(
     """audit, usage, uses, waiting, why, withheld, agent list, agent show, code list, code show, coalition list,
     coalition proposals, coalition roots, coalition show, credential list, credential revocations, decision list,
     decision show, intent explain, intent list, intent show, lineage export, lineage show, node doctor, node status,
-    observe report, policy test, record show, release list, transition list, verification list, worker list"""
+    audit-mode report, observe report,
+    policy test, record show, release list, transition list, verification list, worker list"""
 )
 """Commands that only read. If there is no home, they use the local node of the current folder."""
 ACTING: Final = (NEED_COALITION - LOOKING) | _listed(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
-    verification publish, code author, code review, code withdraw"""
+    verification publish, code author, code review, code withdraw, invalidate"""
 )
 """Commands that have to be told the home of a local node."""
 

@@ -160,7 +160,7 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "observation_failed",
             "warning",
             "step detail",
-            "A step in audit mode ran, but is missing from `comity observe report`.",
+            "A step in audit mode ran, but is missing from `comity audit-mode report`.",
         ),
     ),
     "Coalitions": (

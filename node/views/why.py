@@ -402,7 +402,7 @@ def _not_found(core: Core, name: str) -> Refused:
     if _is_run_id(name):
         hint = "if the run was refused before it could ask, it has no intent. Its log and its tags say why"
         if core.observed().patterns:
-            hint = f"a run in audit mode has none, see `comity observe report`; {hint}"
+            hint = f"a run in audit mode has none, see `comity audit-mode report`; {hint}"
         return Refused("not_found", f"no intent of run {name} is known here", 404, hint)
     stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
     newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]

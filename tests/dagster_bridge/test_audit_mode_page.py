@@ -24,11 +24,11 @@ pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs" / "audit-mode.md"
 ADVICE = {
-    "comity observe end patients": ("partner_export", "next: run it together with patients"),
+    "comity audit-mode end patients": ("partner_export", "next: run it together with patients"),
     "comity adopt patients --file definitions.py": (
         "next: enforce it if that is right; if not, change the rule personal-stays",
         "allow NULL in the columns of the class personal there first",
-        "comity observe end partner_export",
+        "comity audit-mode end partner_export",
     ),
 }
 """The report after some commands of the page."""
@@ -65,7 +65,7 @@ async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytes
             step.require_shown(await typed(step.command))
             if step.command in ADVICE:
                 Typed("", "the report", ADVICE[step.command]).require_shown(
-                    await typed("comity observe report")
+                    await typed("comity audit-mode report")
                 )
             if step.command.startswith("comity adopt"):
                 assert OBSERVED.search(await typed("comity why partner_export"))

@@ -147,7 +147,7 @@ def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
     assert "local.test/released is in audit mode" in comity("why", "released").output
     advised = comity("observe", "report").output
     assert "comity policy template comity --dagster ." in advised
-    assert "comity observe end" not in advised
+    assert "comity audit-mode end" not in advised
 
 
 @pytest.mark.slow

@@ -259,3 +259,11 @@ def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade(tmp_path, monkeypa
         publish(north, 'mask = { ward = "x" }\ndrop = ["gone"]')
         write(MASK)
         assert "comity coalition upgrade" in north.says("policy", "publish", "--yes", status=2)
+
+
+def test_the_commands_have_the_words_of_the_manual(north):
+    north.comity("audit-mode", "start", "elsewhere")
+    assert "elsewhere" in north.says("observe", "report")
+    assert "waives its consent right" in north.says("waive", "--asset", "elsewhere")
+    assert north.comity("invalidate", "patients", "--check", "wrong")["counts"]
+    assert "invalidated" in north.says("why", "patients")

@@ -212,7 +212,7 @@ class FakeNode:
         path.write_text(json.dumps({"member": MEMBER, "patterns": list(patterns)}), encoding="utf-8")
 
     def observes(self, *patterns: str) -> None:
-        """Put assets under observation, as `comity observe` does."""
+        """Put assets under observation, as `comity audit-mode` does."""
         (self.home / "observed.json").write_text(json.dumps(patterns), encoding="utf-8")
 
     @contextmanager

@@ -19,6 +19,7 @@ from comity.node.messages.catalogue import pages
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import OUTSIDE, REFUSAL, UNSIGN
+from studies import eventually
 from two_days import two_days
 
 ROOT = Path(__file__).parents[2]
@@ -136,7 +137,8 @@ def _of_two_days(place):
             {},
         )
         period = ("--since", days.since)
-        time.sleep(2)
+        stopped = int(time.time())
+        eventually(lambda: int(time.time()) > stopped)
         yield "stale", "the period ends after the last cosignature", node.audit(*period)[0], {}
         yield (
             "deleted",

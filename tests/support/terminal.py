@@ -44,7 +44,7 @@ class Terminal:
             self.exported.append(command)
             return ""
         ready = next((said for start, said in STARTS.items() if command.startswith(start)), "")
-        if ready and status == 0:
+        if ready and status == 0 and "--detach" not in command:
             return self._start(command, ready)
         ended, said = self._run(command)
         assert ended == status, f"{command}\nended with status {ended}:\n{said}"

@@ -303,7 +303,7 @@ def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
     slot = slot_of(found["name"], found["partition"] or "")
     if found["observed"]:
         out.print("  Its steps run as before. This report shows what the rules would do:")
-        out.print(f"    comity observe report --asset {word(found['name'])}")
+        out.print(f"    comity audit-mode report --asset {word(found['name'])}")
     if full and found["actuation"]:
         out.print(
             f"{slot}: the newest committed version known here is {short(found['actuation'])}, generation"

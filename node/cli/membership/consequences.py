@@ -148,13 +148,13 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
             said.append(
                 f"You have a consent right over {counted(known['shared'], 'asset')} of other members: {first}. Nobody"
                 " may read their present versions after you have left, whatever you consented to before. Waive your"
-                " consent right first, with comity transition publish."
+                " consent right first, with comity waive."
             )
             return said
         said.append(
             f"It has a consent right over {counted(known['shared'], 'asset')} of yours: {first}. Nobody may read their"
             " present versions after it has left, whatever it consented to before. Ask it to waive its consent right"
-            " first, with comity transition publish; or materialize them again without its data."
+            " first, with comity waive; or materialize them again without its data."
         )
     if known["intents"]:
         said.append(

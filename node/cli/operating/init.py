@@ -193,7 +193,7 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     out.print(
         "If you have tables already, begin in audit mode. Steps then run as before, and the node only reports:"
     )
-    out.print("  comity observe start '*/**'")
+    out.print("  comity audit-mode start '*/**'")
     out.print("In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).")
     out.print("In a Dagster project, add two lines at the end of the definitions:")
     out.print("  from comity.dagster_bridge import govern")

@@ -99,7 +99,7 @@ def init(
     purpose: Annotated[str, option("NAME", "The purpose of steps that do not name one.")] = "",
     observe: Annotated[
         bool,
-        flag("--observe", "Put all assets in audit mode: they run as before, until comity observe end."),
+        flag("--observe", "Put all assets in audit mode: they run as before, until comity audit-mode end."),
     ] = False,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,

@@ -37,6 +37,13 @@ app = new_app()
 Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
 Until = Annotated[str, option("TIME", "The last day or moment, which is included. Default: now.")]
 Names = Annotated[bool, flag("--names", "Name people. Without it, a number stands for each person.")]
+After = Annotated[
+    Path | None,
+    option(
+        "REPORT",
+        "The auditor's last report. Write a short report that continues it, by default from its end.",
+    ),
+]
 Several = list[str] | None
 
 
@@ -85,13 +92,7 @@ def audit(
             "Add the demands of one law, such as gdpr-30 or hipaa, beside the records that answer them.",
         ),
     ] = None,
-    after: Annotated[
-        Path | None,
-        option(
-            "REPORT",
-            "The auditor's last report. Write a short report that continues it, by default from its end.",
-        ),
-    ] = None,
+    after: After = None,
     names: Names = False,
     no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
 ) -> None:
@@ -127,16 +128,24 @@ def audit(
             names=names,
         )
         _require_known(question)
-        with work("asking the witnesses", as_json=at.as_json):
-            asked = sources.cosigned_until(hand, end)
-        with sources.sources(hand, names=names) as given:
-            writer, verdict = _write(
-                out, given, question, asked, earlier, with_bundles=not no_bundles, as_json=at.as_json
-            )
-            warn(_unknown_names(question, given.past, given.store), strict=False)
+        writer, verdict = _report(at, out, question, earlier, with_bundles=not no_bundles)
     _say_written(out, writer, verdict, as_json=at.as_json)
     if verdict.coverage.missing_count:
         raise typer.Exit(NEGATIVE)
+
+
+def _report(
+    at: Here, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
+) -> tuple[Writer, Verdict]:
+    from comity.node.audit.sources import cosigned_until, sources
+
+    hand = at.hand()
+    with work("asking the witnesses", as_json=at.as_json):
+        asked = cosigned_until(hand, question.before)
+    with sources(hand, names=question.names) as given:
+        written = _write(out, given, question, asked, earlier, with_bundles=with_bundles, as_json=at.as_json)
+        warn(_unknown_names(question, given.past, given.store), strict=False)
+    return written
 
 
 def _write(

@@ -1,4 +1,4 @@
-"""`comity observe`: let assets run as before while the node notes how it would have decided, and enforce them later."""
+"""`comity audit-mode`: let assets run as before while the node notes how it would have decided."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from comity.node.client.observed import Observed
     from comity.node.signing.hand import Hand
 
-app = new_app("observe", "Audit mode: let assets run as before, and see what policy would change.")
+app = new_app("audit-mode", "Audit mode: let assets run as before, and see what policy would change.")
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
-_END: Final = "comity observe end "
+_END: Final = "comity audit-mode end "
 _DOCTOR: Final = "Run `comity node doctor`"
 STARTING_S: Final = 30.0
 """Longest wait for a node that holds its store and does not answer, because it starts or stops."""
@@ -45,7 +45,7 @@ PatternsArgument = Annotated[
 ]
 
 
-@command(app, "start", "comity observe start '*/**'", "comity observe start released 'reports/**'")
+@command(app, "start", "comity audit-mode start '*/**'", "comity audit-mode start released 'reports/**'")
 def start(at: Here, patterns: PatternsArgument) -> None:
     """Put assets in audit mode: their steps run as before, and the node notes how it would have decided.
 
@@ -55,7 +55,7 @@ def start(at: Here, patterns: PatternsArgument) -> None:
     _change(at, patterns, lambda observed, pattern: observed.start(pattern), begins=True)
 
 
-@command(app, "end", "comity observe end released", "comity observe end '*/**'")
+@command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
 def end(at: Here, patterns: PatternsArgument) -> None:
     """End audit mode for assets: from their next step on, policy is enforced.
 
@@ -150,9 +150,9 @@ def _in_words(patterns: list[str]) -> str:
 @command(
     app,
     "report",
-    "comity observe report",
-    "comity observe report --asset 'reports/**' --days 7",
-    "comity observe report --json",
+    "comity audit-mode report",
+    "comity audit-mode report --asset 'reports/**' --days 7",
+    "comity audit-mode report --json",
     in_each=True,
 )
 def report(
@@ -253,7 +253,7 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
 
 
 def _together(commands: Sequence[str]) -> list[str]:
-    """The commands, each once. `comity observe end` takes many assets, so one command is enough for it."""
+    """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     each = list(dict.fromkeys(commands))
     names = [command.removeprefix(_END) for command in each if command.startswith(_END)]
     return [_END + " ".join(names)] if names and len(names) == len(each) else each

@@ -360,6 +360,29 @@ def publish(
     With policy files as arguments it only drafts the next configuration version (epoch), into a file.
     `comity coalition join` puts that draft in force, after any partners have signed it.
     """
+    if not files:
+        from comity.node.cli.rules.policy_publishing import publish_project
+
+        if card or force or out is not None:
+            raise ConfigError(
+                "--out, --force and --card are for a draft in a file: name all policy files, too"
+            )
+        publish_project(at, policy or [], taxonomy_file, yes=yes)
+        return
+    if policy:
+        raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
+    _draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
+
+
+def _draft(
+    at: Signer,
+    files: list[Path],
+    taxonomy_file: Path | None,
+    card: list[Path] | None,
+    out: Path,
+    *,
+    force: bool,
+) -> None:
     from comity.node.cli.membership.consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
@@ -372,18 +395,6 @@ def publish(
     from comity.node.signing.hand import now
     from comity.node.signing.known_names import known_members
 
-    if not files:
-        from comity.node.cli.rules.policy_publishing import publish_project
-
-        if card or force or out is not None:
-            raise ConfigError(
-                "--out, --force and --card are for a draft in a file: name all policy files, too"
-            )
-        publish_project(at, policy or [], taxonomy_file, yes=yes)
-        return
-    if policy:
-        raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
-    out = out or Path("next.toml")
     require_free(out, force=force)
     hand = at.hand()
     sources, held = read_policies(files), hand.coalition()

@@ -1,8 +1,9 @@
-"""`comity transition`: an owner releases its say over data, lets their tier fall, or lets them cross."""
+"""`comity transition`: an owner waives its consent right over data, lets their tier fall, or lets them cross."""
 
 from __future__ import annotations
 
 import contextlib
+from inspect import unwrap
 from typing import Annotated, Literal
 
 from comity.node.cli.rules.record import deliver
@@ -25,12 +26,29 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
 
 app = new_app("transition", "Waive an owner's consent right over data, or allow a lower trust tier.")
+waiving = new_app()
+
+
+@command(waiving, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
+def waive(
+    at: Signer,
+    asset: Annotated[str, option("PATTERN", "The outputs, with the member that writes them.")],
+    purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
+    days: DaysOption = 90,
+    strict: StrictOption = False,
+    out: OutOption = None,
+) -> None:
+    """Waive your consent right over outputs that are made from your data.
+
+    If all owners of an input waive their right, the classes of its columns end there, too. `comity transition` lists
+    and withdraws waivers.
+    """
+    unwrap(publish_transition)(at, asset, purpose=purpose, days=days, strict=strict, out=out)
 
 
 @command(
     app,
     "publish",
-    "comity transition publish --asset institute.example/survival --purpose survival_study",
     "comity transition publish --type trust --tier-to 0 --asset institute.example/pooled --days 30",
     "comity transition publish --type cross --to COALITION-ID --asset institute.example/report",
 )
@@ -40,10 +58,10 @@ def publish_transition(
         str, option("PATTERN", "The outputs that the transition covers, with the member that writes them.")
     ],
     kind: Annotated[
-        Literal["release", "trust", "cross"],
+        Literal["waive", "release", "trust", "cross"],
         flag(
             "--type",
-            "release: waive the consent right over these outputs; trust: allow a lower tier; cross: let them into a"
+            "waive (in records: release): as `comity waive`; trust: allow a lower tier; cross: let them into a"
             " coalition that you are not in.",
         ),
     ] = "release",
@@ -67,6 +85,7 @@ def publish_transition(
     from comity.node.signing.known_names import known_names
     from comity.node.signing.publications import transition_record
 
+    kind = "release" if kind == "waive" else kind
     if (kind == "cross") != is_id(to) or (to and kind != "cross"):
         raise ConfigError(
             "--type cross needs --to with all 64 digits of a coalition's id, and only that type takes it. Its"

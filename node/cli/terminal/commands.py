@@ -16,11 +16,12 @@ from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
 from comity.node.cli.terminal.options import Here, Lister, Signer
 from comity.node.cli.terminal.output import print_json
-from comity.node.cli.terminal.overview import GROUPS, meant_by
+from comity.node.cli.terminal.overview import FRONT, GROUPS, meant_by
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ComityError, ConfigError
 
 P = ParamSpec("P")
+HELP_ALL: Final = "comity.help_all"
 EXTRAS: Final = frozenset(
     {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
 )
@@ -86,12 +87,20 @@ class Commands(TyperGroup):
         return list(dict.fromkeys([*grouped, *super().list_commands(ctx)]))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Print the help, with each command in its group."""
+        """Print the help, with each command in its group. A former name is in no group."""
         for title, group in GROUPS.items():
             for name, line in group.items():
                 listed: Any = self.commands[name]
                 listed.rich_help_panel, listed.short_help = title, line
-        super().format_help(ctx, formatter)
+        shown = {name for group in GROUPS.values() for name in group} if ctx.meta.get(HELP_ALL) else FRONT
+        others = [listed for name, listed in self.commands.items() if name not in shown]
+        for listed in others:
+            listed.hidden = True
+        try:
+            super().format_help(ctx, formatter)
+        finally:
+            for listed in others:
+                listed.hidden = False
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command. If there is none of that name, the error names the commands that may be meant."""

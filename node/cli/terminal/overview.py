@@ -8,17 +8,18 @@ from typing import Final
 GROUPS: Final = {
     "Daily work": {
         "init": "Set up your organization's node and its first rules.",
-        "node": "Start, check, back up and restore a node.",
+        "node": "Start, stop, check, back up and restore a node.",
         "policy": "Write, test and publish rules, such as masking rules.",
+        "audit-mode": "See what policy would change, without enforcing it.",
         "why": "Explain what happened to a run, an asset or a column.",
-        "cause": "Explain a cause code, and say how to fix it.",
         "waiting": "List the steps that wait, and what they need.",
         "approve": "Approve or decline a step that waits.",
-        "withheld": "Show the rows that policy left out of your tables.",
-        "decision": "List past decisions, and show their votes.",
         "lineage": "Show where data came from, and export the proof.",
+        "audit": "Write a report from the audit log, with its proofs.",
+        "verify": "Verify a bundle or a report offline.",
+        "coalition": "Found, join, change and leave a coalition.",
+        "page": "Print a link to the node's web page.",
         "exec": "Run any command as a governed step.",
-        "dev": "Try Comity with three throw-away members.",
     },
     "Run pipelines": {
         "adopt": "Bring existing data into lineage.",
@@ -26,18 +27,19 @@ GROUPS: Final = {
         "launch": "Launch a Dagster run under your own key.",
         "preview": "Try a pull request beside production.",
         "intent": "List and withdraw requests, or predict a decision.",
+        "dev": "Try Comity with three throw-away members.",
+        "cause": "Explain a cause code, and say how to fix it.",
     },
     "Write rules": {
-        "observe": "Audit mode: see what policy would change, without enforcing.",
         "taxonomy": "Check the classes of authority.",
         "reference": "Publish the code and machines that you trust.",
         "evidence": "Check the evidence of a TPM or a confidential machine.",
     },
     "Work with partners": {
-        "coalition": "Found, join, change and leave a coalition.",
         "release": "Agree to share an asset with a partner.",
         "owner-policy": "Say how you consent to the use of your data.",
-        "transition": "Waive a consent right, or allow a lower trust tier.",
+        "waive": "Waive your consent right over outputs.",
+        "transition": "List waivers; allow a lower tier or another coalition.",
     },
     "Give access": {
         "key": "Create keys, and replace lost or stolen keys.",
@@ -47,20 +49,23 @@ GROUPS: Final = {
         "mcp": "Let an agent query data under policy, over MCP.",
     },
     "Audit": {
-        "audit": "Write a report from the audit log, with its proofs.",
-        "verify": "Verify a bundle or a report offline.",
         "uses": "Show who used a table, and for which purpose.",
+        "withheld": "Show the rows that policy left out of your tables.",
+        "decision": "List past decisions, and show their votes.",
         "usage": "Count governed work, and compare statements of usage.",
-        "verification": "Invalidate a version, or withdraw such a report.",
+        "invalidate": "Say that a version is wrong, so that nobody uses it.",
+        "verification": "Confirm a version; list and withdraw such reports.",
         "record": "Show and submit signed records.",
     },
     "Operate": {
         "config": "Check the settings of a node.",
         "worker": "Give other hosts and users access to the node.",
-        "page": "Print a link to the node's web page.",
     },
 }
 """Each command with its line, which has to fit a terminal of 80 columns. Help and the manual keep this order."""
+
+FRONT: Final = GROUPS["Daily work"]
+"""The commands that `comity --help` shows."""
 
 _MEANT: Final = {
     "anonymize filter generalize mask masking pseudonymize redact rule rules": (
@@ -71,7 +76,7 @@ _MEANT: Final = {
     "help": ("--help",),
     "history log logs": ("decision list", "audit"),
     "grant permission role user": ("credential issue",),
-    "invalidate rollback": ("verification",),
+    "rollback": ("invalidate",),
     "materialize run": ("exec", "launch"),
     "member partner": ("coalition",),
     "pending queue": ("waiting",),

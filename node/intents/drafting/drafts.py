@@ -448,7 +448,7 @@ def observed_hint(core: Core, asset: str) -> str:
         return ""
     name = word(named_here(core, asset))
     return (
-        f"it is in audit mode, so its versions have no lineage. Enforce it first, with `comity observe end {name}`."
+        f"it is in audit mode, so its versions have no lineage. Enforce it first, with `comity audit-mode end {name}`."
         f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or materialize it again"
     )
 

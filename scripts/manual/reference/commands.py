@@ -20,7 +20,8 @@ from manual.markdown import prose, table
 _INTRODUCTION: Final = """\
 # Command reference
 
-This page has the help of every command, in the groups of `comity --help`. You can shorten any id to its first six
+This page has the help of every command, in the groups of `comity --help-all`. `comity observe` is the former name of
+`comity audit-mode`, and still works. You can shorten any id to its first six
 digits or more. The [common options](#common-options), the [exit statuses](#exit-status) and the
 [environment variables](#environment-variables) are at the end."""
 _OUTPUT: Final = """\

@@ -111,7 +111,7 @@ async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_obse
         await typed("observe end released")
         again = await run_beside(parts, resources=resources, selection=["patients", "released"])
         said, _ = failure(again, "released")
-        assert "`comity observe end patients`" in said
+        assert "`comity audit-mode end patients`" in said
 
 
 def _chain() -> list[dg.AssetsDefinition]:

@@ -1,3 +1,5 @@
+"""The node that the tests of reports share."""
+
 import pytest
 
 from stopped_clinic import stopped_clinic

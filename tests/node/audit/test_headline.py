@@ -20,7 +20,7 @@ from comity.protocol.toml_values import date_of
 from command_line import comity
 from older_stores import sql
 from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
-from studies import AT_HOME, EAST, IN_STUDY, INSTITUTE, NORTH, studies
+from studies import AT_HOME, EAST, IN_STUDY, INSTITUTE, NORTH, eventually, studies
 from world import SOUTH
 
 ALL = ("--require", "enforced,whole,witnessed")
@@ -121,7 +121,8 @@ def test_one_member_confirms_and_a_silent_member_keeps_the_page_from_green():
         north, institute, east = map(here.member, (NORTH, INSTITUTE, EAST))
         here.found("study", [north, institute, east], IN_STUDY)
         east.stop()
-        time.sleep(1)
+        stopped = int(time.time())
+        eventually(lambda: int(time.time()) > stopped)
         headline = north.comity("audit", "--out", here.place / "report")["headline"]
         assert (headline["witnessed"], headline["tone"]) == (True, "warning")
         assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]

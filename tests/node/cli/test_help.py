@@ -29,18 +29,20 @@ def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
 
 
 def test_every_command_is_in_one_group() -> None:
-    assert sorted(name for group in GROUPS.values() for name in group) == sorted(commands().commands)
+    assert sorted(name for group in GROUPS.values() for name in group) == sorted(
+        commands().commands.keys() - {"observe"}
+    )
 
 
 def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
-    said = comity("--help").output
+    front, said = comity("--help").output, comity("--help-all").output
     listed = said[said.index("╭─ Daily work") :]
     assert re.findall(r"^╭─ (.*?) ─", said, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
         each for group in GROUPS.values() for each in group.items()
     ]
-    assert len(GROUPS["Daily work"]) <= 12
+    assert len(GROUPS["Daily work"]) < len(re.findall(r"^│ \S", front, re.MULTILINE)) <= 16
     assert "docs/quickstart.md" in listed.rpartition("╯")[2]
 
 

@@ -96,7 +96,7 @@ def test_rules_that_exist_are_used(project: Path, tmp_path: Path, monkeypatch: p
     monkeypatch.chdir(project / "shop")
     said = init(tmp_path / "node", "clinic.example").output
     assert "../comity/policy.toml are now in force, as they were." in said
-    assert "comity observe start '*/**'" in said
+    assert "comity audit-mode start '*/**'" in said
     assert "comity adopt '*' --module shop.definitions" in said
     assert 'pattern = "*/exports/patients"' in said
     assert {path: path.read_bytes() for path in (project / "comity").iterdir()} == before

@@ -44,7 +44,7 @@ clinic.example/partner_export is also made from data outside of this coalition.
 clinic$ comity lineage show partner_export --coalition study
 clinic.example/partner_export
 clinic.example/patients
-clinic$ comity verification publish patients --failed --check row_count_wrong
+clinic$ comity invalidate patients --check row_count_wrong
 registry$ comity init registry.example
 registry$ cp node/card.toml registry.toml
 institute$ cp ../clinic/study.toml ../clinic/study.cedar .

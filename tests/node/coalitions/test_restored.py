@@ -128,7 +128,7 @@ def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) ->
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
-    see_all_wait("run `comity observe end withdrawals`, and materialize withdrawals again")
+    see_all_wait("run `comity audit-mode end withdrawals`, and materialize withdrawals again")
     north.comity("observe", "start", "*/**")
     assert north.step(released).outcome == "ungoverned"
     north.comity("observe", "end", "*/**")

@@ -235,7 +235,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
     (
         "observation",
         lambda home: home.observed.write_text("{}"),
-        "is not what `comity observe` writes",
+        "is not what `comity audit-mode` writes",
         "rm ",
     ),
     ("coalition", with_changed_record, "", "comity coalition join"),
@@ -389,7 +389,7 @@ def test_an_organization_key_in_the_home_is_warned_of(home: Home) -> None:
 def test_assets_for_which_no_policy_is_enforced_are_named(home: Home) -> None:
     write_observed(home, Observed((EVERYTHING,)))
     found = the(looked(home), "observation")
-    assert (found.verdict, found.command) == ("warning", "comity observe report")
+    assert (found.verdict, found.command) == ("warning", "comity audit-mode report")
     assert "*/**" in found.sentence
 
 
