@@ -230,7 +230,7 @@ class TomlDocument:
         """The error for the innermost part of a value that does not fit."""
         forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
         tables = filter(None, map(fields_of, forms if isinstance(value, dict) else ()))
-        fields: Mapping[str, Field] = next(tables, {})
+        fields: Mapping[str, Field] = next(tables, dict[str, Field]())
         if fields:
             self._require_known(fields, key, cast("dict[str, Any]", value), wanted)
         for name, part, part_form in _parts(value, form):

@@ -94,6 +94,11 @@ class Sources:
         sign(folder, statement, author, self.store, self.bundler)
 
 
+def begun_at() -> int:
+    """The last second that a new report can cover, by the clock that also dates it."""
+    return now()
+
+
 def checkpoint(hand: Hand) -> Checkpointed:
     """Have a running node sign its log, and ask its witnesses."""
     try:

@@ -11,7 +11,7 @@ from typing import Final
 from comity.attestation.policy.domains import Text
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
-from comity.attestation.policy.rules import Written, examine
+from comity.attestation.policy.rules import ACTIONS, Written, examine
 from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.problems import first_of
@@ -91,9 +91,7 @@ class Protections:
     def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
         """Read some rules for an asset, which may have columns of some classes."""
         result, classes = cls(entry), sorted(classes)
-        premises = {
-            action: Premises(action, PolicyNames(assets=(entry,))) for action in ("materialize", "include")
-        }
+        premises = {action: Premises(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
         for written, patterns in _forbids_in(rules):
             for action in written.rule.actions if all(meets(pattern, name) for pattern in patterns) else ():

@@ -106,7 +106,7 @@ def audit(
     from comity.node.audit.question import Question
 
     hand, names = at.hand(), names or bool(person)
-    member, domains, now = hand.config().member, hand.domains(), sources.now()
+    member, domains, now = hand.config().member, hand.domains(), sources.begun_at()
     with earlier_report(after, hand.coalition_id(), member) as earlier:
         if earlier is not None and not since:
             # Records of its last second may have come after that report.
