@@ -356,7 +356,7 @@ class Gate:
             form, code = with_sources(
                 self._form(facts), self.options.code, listed(self.options.sources, facts.made)
             )
-            answer = decided(client, form, self.options.wait_max_s, tell)
+            answer = decided(client, form, self.options.wait_max_s, tell, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)

@@ -44,7 +44,7 @@ FRESH_S: Final = 60
 STATEMENTS_MAX: Final = 200
 """Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
 SETUP: Final = (
-    'the operator adds `[agents]` with `data = ["FOLDER OF THE TABLES"]` to node.toml, and restarts the node'
+    'the operator adds `[results]` with `data = ["FOLDER OF THE TABLES"]` to node.toml, and restarts the node'
 )
 
 
@@ -67,7 +67,7 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     )
     done = await runners.do(LOOKED, job)
     if done.code:
-        hint = "`data` under [agents] in node.toml has to name the store's folder, which the node may read"
+        hint = "`data` under [results] in node.toml has to name the store's folder, which the node may read"
         raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
 
     def keep() -> None:

@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
+from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings, in_memory
 from comity.node.home.config import Config
@@ -91,7 +92,7 @@ class Runners:
 
     Attributes:
         calls: the calls that are under way.
-        has_data: whether the settings name a place with data.
+        has_data: whether the settings name a place with results that officers can look at.
     """
 
     def __init__(self, home: Home, config: Config) -> None:
@@ -99,7 +100,7 @@ class Runners:
         self._folder = home.extracts.absolute()
         self._runners: dict[str, _Runner] = {}
         self.calls, self.home = Calls(), home
-        self.has_data = bool(config.agents_data or config.agents_results)
+        self.has_data = bool(config.results_data or config.agents_data or config.agents_results)
 
     async def run(self) -> None:
         """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
@@ -156,8 +157,9 @@ class Runners:
             self.end(credential)
 
     def _new(self, credential: str) -> _Runner:
-        config = self._config
-        if not self.has_data:
+        config, is_look = self._config, credential == LOOKED
+        places = (*(config.results_data if is_look else ()), *config.agents_data)
+        if not (places or config.agents_results):
             hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
             raise Refused("agents_off", "this node runs no queries", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
@@ -166,12 +168,15 @@ class Runners:
                 raise Refused("busy", f"{RUNNERS_MAX} agents are at work", 503, "ask again in a minute")
             self.end(idle)
         folder = self._folder / credential[:16]
-        data = [self._absolute(each) for each in config.agents_data]
-        limits = config.agents_seconds, config.agents_memory_mb
+        data = [self._absolute(place) for place in dict.fromkeys(places)]
+        python, limits = config.agents_python, (config.agents_seconds, config.agents_memory_mb)
+        if is_look:
+            python = config.results_python or python
+            limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]
         settings = RunnerSettings(
             str(self._home), str(folder), data, self._absolute(config.agents_results), *limits
         )
-        python = self._absolute(config.agents_python) or sys.executable
+        python = self._absolute(python) or sys.executable
         # A project reads its settings from the environment, and has to find this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
         command = [python, "-P", "-m", PROGRAM, msgspec.json.encode(settings).decode()]

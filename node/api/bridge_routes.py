@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -30,6 +31,7 @@ from comity.node.client.forms import (
     StepAnswer,
     StepForm,
     TableReadForm,
+    TermForm,
 )
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.problems import Refused, id_in_form
@@ -71,13 +73,28 @@ async def submit(at: At, form: StepForm) -> Response:
     if form.follows:
         await at.admit(id_in_form(form.follows, "follows"))
 
-    def is_observed() -> bool:
-        follow_audit_mode(at.core)
-        return is_under_observation(at.core, form)
+    config = at.surroundings.config
 
-    if await at.service.call(is_observed):
-        return json_answer(await _observe(at, form))
-    return json_answer(await api_steps.submit(at.service, at.surroundings.config, form))
+    def checked() -> tuple[bool, list[str], list[TermForm]]:
+        follow_audit_mode(at.core)
+        is_observed = is_under_observation(at.core, form)
+        is_strict = config.require_published_rules and not is_observed
+        return is_observed, *at.project_rules.check(at.core, form, is_strict=is_strict)
+
+    is_observed, warnings, causes = await at.service.call(checked)
+    form = replace(form, policies=[])
+    if causes:
+        assets, cause = sorted({output.asset for output in form.outputs}), causes[0]
+        refused = RefusalForm(form.run, form.step, assets, f"Comity: {cause.message}", [cause.code])
+        await at.service.call(reported_refusals.note_everywhere, at.core, refused, at.sent_since())
+        answer = StepAnswer(intent="", outcome="refuse", causes=causes)
+    elif is_observed:
+        answer = await _observe(at, form)
+    else:
+        answer = await api_steps.submit(at.service, config, form)
+    if at.repeats_s is None:
+        warnings = at.project_rules.untold(form, warnings)
+    return json_answer(replace(answer, warnings=warnings))
 
 
 async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:

@@ -20,6 +20,7 @@ from comity.node.api.coalition_meant import core_knowing, core_named
 from comity.node.api.coalitions_out import require_none_out
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import Made, Operations
+from comity.node.api.project_rules import ProjectRules
 from comity.node.api.worker_bounds import require_within
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
@@ -113,6 +114,7 @@ class RequestContext:
     surroundings: Surroundings
     repeats: RefusedRepeats = field(default_factory=RefusedRepeats)
     observer: Observer = field(default_factory=Observer)
+    project_rules: ProjectRules = field(default_factory=ProjectRules)
     worker: WorkerToken | None = None
     repeats_s: float | None = None
 

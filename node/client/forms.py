@@ -190,6 +190,18 @@ class SourcesForm:
 
 
 @dataclass(frozen=True, slots=True)
+class PolicyTexts:
+    """A policy as a step's project has it. The node compares it with the policies in force, and keeps no record."""
+
+    path: str
+    """The policy's file, relative to the project."""
+    files: dict[str, str]
+    """By path: the texts of that file and of the files that it names. Unreadable files are left out."""
+    coalition: str = ""
+    """`NAME` for `comity/NAME/policy.toml`; otherwise empty."""
+
+
+@dataclass(frozen=True, slots=True)
 class StepForm:
     """The intent of a step, as the bridge submits it.
 
@@ -237,6 +249,8 @@ class StepForm:
     """The intent under which the step has worked and found `column_copies`. The new intent names the same inputs."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     """The columns of outputs in which the step has seen values of classed input columns."""
+    policies: list[PolicyTexts] = field(default_factory=list[PolicyTexts])
+    """The policies in the step's project."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,6 +368,8 @@ class StepAnswer:
     """The copies of classed columns that the intent names."""
     in_audit_mode: bool = False
     """Whether the step is `ungoverned` because of audit mode."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Sentences for the step's log. Only the answer to a submission has them."""
 
     @property
     def waits_for(self) -> list[TermForm]:

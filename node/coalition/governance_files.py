@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import calendar
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -265,8 +265,18 @@ def read_taxonomy(path: Path | None) -> Taxonomy:
     )
 
 
-def read_policy(path: Path) -> PolicySource:
-    """Read a policy and its rules.
+def _content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> bytes:
+    if texts is None:
+        return read_file(path, bytes_max)[0]
+    if path not in texts:
+        raise ConfigError(f"{path}: this file is missing, unreadable, too long or not UTF-8")
+    if len(data := texts[path].encode()) > bytes_max:
+        raise ConfigError(f"{path}: this file is longer than {bytes_max} bytes")
+    return data
+
+
+def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySource:
+    """Read a policy and its rules. With `texts`, these stand for all files, and the disk is not read.
 
     Raises:
         ConfigError: naming file, line and key, and what is allowed. Rules that do not compile are
@@ -274,7 +284,7 @@ def read_policy(path: Path) -> PolicySource:
     """
     if path.suffix == ".cedar":
         raise ConfigError(f"{path} has only rules: name the policy file (TOML) that names these rules")
-    document = read_toml(path, FILE_BYTES_MAX)
+    document = parse_toml(_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
     document.require_kind(POLICY)
     read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
     assets = tuple(
@@ -289,13 +299,14 @@ def read_policy(path: Path) -> PolicySource:
         )
         for position, e in enumerate(read.assets)
     )
-    if not read.rules and path.with_suffix(".cedar").exists():
-        name = path.with_suffix(".cedar").name
+    beside = path.parent / f"{path.stem}.cedar"
+    if not read.rules and (beside.exists() if texts is None else beside in texts):
+        name = beside.name
         raise document.error(
             ("rules",), f'missing, so {name} would not count: write rules = "{name}", or remove it'
         )
     rules_path = path.parent / read.rules if read.rules else path
-    written = read_rules(rules_path) if read.rules else standard_rules(assets)
+    written = read_rules(rules_path, texts) if read.rules else standard_rules(assets)
     lines = compile_lines(document, read.assets, assets, written)
     rules = written + lines.rules
     standard = {rule: text for rule, text in STANDARD_SENTENCES.items() if not read.rules and rule in written}
@@ -332,7 +343,7 @@ def read_policy(path: Path) -> PolicySource:
             for e in read.releases
         ),
         sealed=tuple(sorted(set(read.sealed))),
-        recognises=_recognitions(document, path.parent, read.recognises),
+        recognises=_recognitions(document, path.parent, read.recognises, texts),
         critical=tuple(name for name in ("recognises", "sealed") if getattr(read, name)),
     )
     lines.check(policy)
@@ -340,14 +351,17 @@ def read_policy(path: Path) -> PolicySource:
 
 
 def _recognitions(
-    document: TomlDocument, folder: Path, entries: Sequence[RecognitionEntry]
+    document: TomlDocument,
+    folder: Path,
+    entries: Sequence[RecognitionEntry],
+    texts: Mapping[Path, str] | None,
 ) -> tuple[Recognition, ...]:
     """Raises: ConfigError: a roots file cannot be read, two name one coalition, or a day is before 1970."""
     found: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
         try:
             roots = parse_roots(
-                read_file(folder / entry.roots, ROOTS_BYTES_MAX)[0], str(folder / entry.roots)
+                _content(folder / entry.roots, ROOTS_BYTES_MAX, texts), str(folder / entry.roots)
             )
         except ConfigError as exc:
             raise document.error(("recognises", index, "roots"), str(exc)) from exc
@@ -413,10 +427,10 @@ def _pattern(document: TomlDocument, position: int, text: str) -> str:
     raise document.error(("assets", position, "pattern"), f"{text!r:.80} is not {WANTED['pattern']}{hint}")
 
 
-def read_rules(path: Path) -> str:
+def read_rules(path: Path, texts: Mapping[Path, str] | None = None) -> str:
     """The text of a Cedar file.
 
     Raises:
         ConfigError: it is missing, too long or not UTF-8.
     """
-    return decode_text(read_file(path, STRING_BYTES_MAX)[0], str(path))
+    return decode_text(_content(path, STRING_BYTES_MAX, texts), str(path))

@@ -193,14 +193,41 @@ class Comparison:
         new = (obligation_form(term).in_words() for term in after if term not in before)
         return list(dict.fromkeys([*self.gained(asset), *new]))
 
-    def _only_in(self, policy: Policy, other: Policy, asset: str) -> list[str]:
-        entry, counterpart = entry_for(policy, asset), entry_for(other, asset)
+    def lost_by_name(self, asset: str, name: str) -> list[str]:
+        """The protections that an asset loses under another name."""
+        return [phrase for phrase in self._only_in(self.before, self.after, asset, name) if phrase != GOVERN]
+
+    def classes_gained(self, assets: Iterable[str]) -> set[str]:
+        """The classes that further columns of some assets get."""
+        entries = ((entry_for(self.before, asset), entry_for(self.after, asset)) for asset in assets)
+        return {
+            name
+            for before, after in entries
+            if after is not None and after != before
+            for column in (*after.classed(), *(before.classed() if before else ()))
+            for name in classes_in(after, column.name).difference(
+                classes_in(before, column.name) if before else ()
+            )
+        }
+
+    def withheld_by(self, inherited: set[str], asset: str) -> list[str]:
+        """The protections that an asset gains if further columns inherit some classes. Listed columns inherit none."""
+        entry = entry_for(self.after, asset) if inherited else None
+        if entry is None or entry.columns:
+            return []
+        effects = Protections.of(self.after.rules, entry, asset, inherited)
+        withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
+        return [f"withhold more input columns as {name}" for name in sorted(inherited & withheld)]
+
+    def _only_in(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
+        renamed = renamed or asset
+        entry, counterpart = entry_for(policy, asset), entry_for(other, renamed)
         if entry is None:
             return []
         phrases = [GOVERN] if counterpart is None else []
         if (entry, policy.rules) != (counterpart, other.rules):
             bare = Protections(AssetRule(entry.pattern, entry.data_class))
-            weaker = Protections.of(other.rules, counterpart, asset, self.classes) if counterpart else bare
+            weaker = Protections.of(other.rules, counterpart, renamed, self.classes) if counterpart else bare
             phrases += Protections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append("seal it")

@@ -180,7 +180,7 @@ class Config:
     """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
 
     The file has the settings whose names begin with `wait_`, `page_`, `login_`, `notify_`, `openlineage_`,
-    `workers_`, `agents_` or `witness_` in tables of these names. An empty string turns something off.
+    `workers_`, `agents_`, `results_` or `witness_` in tables of these names. An empty string turns something off.
 
     Raises:
         ConfigError: a value is not what it has to be.
@@ -265,6 +265,13 @@ class Config:
         "The days for which `comity withheld` lists the values of filtered rows. Then only their number is kept.",
         _Example(30),
     ] = 30
+    require_published_rules: Annotated[
+        bool,
+        Written("true or false"),
+        "Fail a step if its project has edited rules that would withhold more from it, until `comity policy publish`.",
+        "Otherwise the step only warns. `comity init` turns this on.",
+        _Example(value=True),
+    ] = False
     wait_default_s: Annotated[
         _WaitSeconds,
         "This key has no effect: each step sets its own timeout. It must not exceed `max_s`.",
@@ -391,7 +398,6 @@ class Config:
         "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
         "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
         "A Python file has Dagster definitions.",
-        "Officers see the rows of a result that waits only if a folder here has its file.",
         _Example(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
     agents_results: Annotated[
@@ -426,6 +432,30 @@ class Config:
         "The days for which the node keeps the requests of agents, with their SQL. Backups include them.",
         _Example(400),
     ] = 400
+    results_data: Annotated[
+        tuple[str, ...],
+        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
+        "The folders with the results that officers look at before they approve, relative to the node directory.",
+        "The node also searches the folders that you have named for agents.",
+        _Example(("/srv/data",)),
+    ] = ()
+    results_python: Annotated[
+        _PathText,
+        "The Python that reads these results. If it is not set, the setting for agents applies.",
+        _Example("/srv/project/.venv/bin/python"),
+    ] = ""
+    results_seconds: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
+        Written("an integer from 1 to 3600"),
+        "The time limit for counting a result's rows, in seconds. If it is not set, the limit for agents applies.",
+        _Example(30),
+    ] = None
+    results_memory_mb: Annotated[
+        Annotated[int, msgspec.Meta(ge=64, le=1_048_576)] | None,
+        Written("an integer from 64 to 1048576"),
+        "The memory limit for counting a result's rows, in megabytes. If it is not set, the limit for agents applies.",
+        _Example(1_024),
+    ] = None
     witness_outside: Annotated[
         tuple[NamedWitness, ...],
         Written(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
@@ -469,8 +499,8 @@ class Config:
         return home / self.store
 
 
-_TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "wait", "witness", "workers")
-_NEWER_TABLES: Final = ("agents", "login", "openlineage", "witness", "workers")
+_TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
+_NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
 _HEADING: Final = """\
 # Settings of a Comity node. The node ignores text after a #. Remove the # to set a key.
 # Check the file after a change with `comity config check`.

@@ -52,6 +52,7 @@ class NewHome:
     organization_key: KeyName | None = None
     encrypt: bool = False
     observe: bool = False
+    require_published_rules: bool = False
 
 
 def require_new(home: Home, wanted: NewHome) -> Config:
@@ -70,7 +71,13 @@ def require_new(home: Home, wanted: NewHome) -> Config:
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
     published(wanted.addresses)
-    return Config(member=wanted.member, node=node, listen=listen, purpose=wanted.purpose)
+    return Config(
+        member=wanted.member,
+        node=node,
+        listen=listen,
+        purpose=wanted.purpose,
+        require_published_rules=wanted.require_published_rules,
+    )
 
 
 def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card, list[str]]:

@@ -113,7 +113,7 @@ class _Look:
                 fill(part)
             except _BoundError as exc:
                 part.notes.append(
-                    f"The rows were not counted: that needs more {exc} under [agents] in node.toml."
+                    f"The rows were not counted: that needs more {exc} under [results] in node.toml."
                 )
             except (UnwritableError, pa.ArrowException) as exc:
                 part.notes.append(

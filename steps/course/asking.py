@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from comity.node.client import NodeClient, NodeError, RefusalForm, StepAnswer, StepForm, TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
+from comity.steps.node_access.node_place import project_policies
 from comity.steps.node_access.patient_client import PatientClient
 
 PERMITTED: Final = ("execute", "restrict")
@@ -38,18 +40,26 @@ def require_wait(wait_max_s: float) -> None:
 
 
 def decided(
-    client: PatientClient, form: StepForm, wait_max_s: float, tell: Callable[[StepAnswer, str, float], None]
+    client: PatientClient,
+    form: StepForm,
+    wait_max_s: float,
+    tell: Callable[[StepAnswer, str, float], None],
+    code: Path | None = None,
 ) -> StepAnswer:
     """Submit an intent, and wait at most `wait_max_s` until it is decided, or until waiting cannot help.
 
     `tell` is called with the answer, what it waits for, and the seconds left: at first, and when the needs change.
+    With `code`, the folder of the step's code, the node compares the rules of that project with those in force.
 
     Raises:
         NodeError: the node gives no answer.
     """
+    policies = project_policies(code) if code is not None else []
     deadline = client.clock() + wait_max_s
     # The first wait is short, so that people soon read what the work waits for.
-    answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S)))
+    answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S), policies=policies))
+    for warning in answer.warnings:
+        client.warn(warning)
     pause_s, told = PAUSE_S_MIN, ""
     while _may_change(answer) and (left_s := deadline - client.clock()) > 0:
         if (needs := waits_for(answer)) != told:
@@ -100,7 +110,7 @@ def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -
     """
     intent = answer.intent[:INTENT_SHOWN]
     if answer.outcome == "refuse":
-        text = f"step {step} is refused: {listed(answer.causes)} (intent {intent})"
+        text = f"step {step} is refused: {listed(answer.causes)}" + (f" (intent {intent})" if intent else "")
         return StepRefused(text, answer.causes, answer, is_local=False)
     text = (
         f"step {step} is deferred after waiting {waited_s:.0f} s; it needs: {waits_for(answer)} (intent {intent})."

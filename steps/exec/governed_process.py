@@ -177,7 +177,7 @@ class _Process:
         if not (lacking := unreviewable(plan.command, Path(plan.folder), measured.source)):
             made = {each.asset: [0, 1] for each in form.outputs}
             form = replace(form, sources=SourcesForm(measured.source, made))
-        answer = decided(self.client, form, plan.wait_s, self._tell)
+        answer = decided(self.client, form, plan.wait_s, self._tell, Path(plan.folder))
         if lacking and any(need.code == "code_review" for need in answer.needs):
             self.say(f"no review can count for this command, because {lacking}")
         report = self._report(answer)

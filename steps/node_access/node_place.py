@@ -6,15 +6,21 @@ An option names a home. Otherwise the environment names the node: `COMITY_HOME`,
 
 from __future__ import annotations
 
+import contextlib
 import os
+import tomllib
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from comity.node.client import NodeClient, WorkerAccess, worker_access
 from comity.node.client.connections import HOME_VARIABLE, WORKER_TIMEOUT_S, WORKER_VARIABLES
+from comity.node.client.forms import PolicyTexts
 from comity.node.client.local_node import (
     LAUNCHED_VARIABLE,
     LOCAL_VARIABLE,
+    POLICY_FILE,
+    RULES_FOLDER,
     LocalNode,
     is_development,
     local_node_for,
@@ -25,6 +31,8 @@ from comity.steps.storage.disk.local_paths import local_path
 
 NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
 
+TEXT_BYTES_MAX: Final = 1_048_576
+"""The longest file of a policy that a node reads."""
 NO_NODE: Final = (
     f"no node is named: set {HOME_VARIABLE} to this organization's node directory, or for a worker the variables that"
     f" `comity worker issue` prints. On your own machine, {LOCAL_VARIABLE}=1 starts a local node"
@@ -60,6 +68,45 @@ def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> Node
         # A wrong variable is reported now, and not by the first step.
         place.address()
     return Path(local_path("home", place)) if isinstance(place, Path) else place
+
+
+def project_policies(code: Path) -> list[PolicyTexts]:
+    """The policies of the project with some code, as its files are now."""
+    try:
+        project = local_node_for(code).project
+        paths = [
+            path
+            for below in ("", "*/")
+            for path in sorted(project.glob(f"{RULES_FOLDER}/{below}{POLICY_FILE}"))
+        ]
+    except OSError:
+        return []
+    return [_policy_texts(project, path.relative_to(project)) for path in paths]
+
+
+def _policy_texts(project: Path, policy: Path) -> PolicyTexts:
+    files: dict[str, str] = {}
+
+    def read(path: Path) -> str:
+        with contextlib.suppress(OSError, ValueError):
+            if (project / path).is_file() and (project / path).stat().st_size <= TEXT_BYTES_MAX:
+                files[str(path)] = (project / path).read_bytes().decode()
+        return files.get(str(path), "")
+
+    for name in _files_named(read(policy)):
+        read(policy.parent / name)
+    return PolicyTexts(str(policy), files, "".join(policy.parts[1:-1]))
+
+
+@lru_cache(maxsize=8)
+def _files_named(policy: str) -> tuple[str, ...]:
+    """The files that the text of a policy names. If the text is malformed, the node says how."""
+    try:
+        values = tomllib.loads(policy.removeprefix("\ufeff"))
+        roots = [str(entry["roots"]) for entry in values.get("recognises", ())]
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return ()
+    return str(values.get("rules") or "policy.cedar"), *roots
 
 
 def is_local(*, notebook: bool = False) -> bool:

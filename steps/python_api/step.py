@@ -500,7 +500,7 @@ def _asked(
     if causes := not_ours([output.asset for output in form.outputs], governed):
         raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes)
     try:
-        answer = asking.decided(client, form, wait_max_s, tell)
+        answer = asking.decided(client, form, wait_max_s, tell, code.root)
     except NodeError as exc:
         raise asking.not_asked(form.step, exc) from exc
     if answer.outcome not in asking.GOES_AHEAD:

@@ -42,6 +42,9 @@ FULL = Config(
     wait_max_s=5,
     witness_outside=(NamedWitness(KEY, "https://witness.example/in", "https://witness.example/out"),),
     witness_partners=True,
+    require_published_rules=True,
+    results_data=("own",),
+    results_seconds=5,
     peers={
         SOUTH: ("/dns/node.south.example/tcp/4001", "/ip6/::1/tcp/4001"),
         BOARD: ("/ip4/192.0.2.7/tcp/1",),
@@ -75,6 +78,8 @@ store = "/var/lib/comity/store.sqlite3"
 log_level = "debug"
 purpose = "survival_study"
 automation = "{"ab" * 32}"
+require_published_rules = true
+results = {{ data = ["own"], seconds = 5 }}
 wait = {{ default_s = 0, max_s = 5 }}
 peers."{BOARD}" = ["192.0.2.7:1"]
 peers."{SOUTH}" = ["node.south.example:4001", "[::1]:4001"]
@@ -126,7 +131,17 @@ def test_a_newcomer_finds_every_key_explained() -> None:
         table = next(
             (
                 each
-                for each in ("wait", "page", "login", "notify", "openlineage", "workers", "agents", "witness")
+                for each in (
+                    "wait",
+                    "page",
+                    "login",
+                    "notify",
+                    "openlineage",
+                    "workers",
+                    "agents",
+                    "results",
+                    "witness",
+                )
                 if field.name.startswith(f"{each}_")
             ),
             "",

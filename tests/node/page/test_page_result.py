@@ -106,7 +106,7 @@ class Clinic:
 @asynccontextmanager
 async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
     homes = found(place, (NORTH, SOUTH), policy=POLICY)
-    with_page(homes[NORTH], agents_data=data)
+    with_page(homes[NORTH], results_data=data)
     async with inhabited(homes) as houses:
         await equip(houses[NORTH])
         made = Clinic(

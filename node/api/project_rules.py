@@ -1,0 +1,174 @@
+"""Compares the rules in a step's project with the rules in force. The step sends the texts: no file is opened here."""
+
+from __future__ import annotations
+
+import shlex
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.client.forms import PolicyTexts, StepForm, TermForm
+from comity.node.client.problems import NAMED_MAX
+from comity.node.coalition.governance_files import PolicySource, read_policy
+from comity.node.coalition.near_names import NearNames
+from comity.node.coalition.protections import GOVERN, Comparison
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.intents.drafting.authorities import PREVIEW, realm_foreseen
+from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Epoch, Policy
+from comity.protocol.verified import is_a
+
+TOLD_MAX: Final = 1_024
+"""Warnings of recent runs that the node remembers, so that it does not repeat them."""
+_ASSETS_NAMED: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class _Edit:
+    """A project's policy that is not in force. It has no comparison if it has an error."""
+
+    problem: str
+    cure: str
+    may_stop: bool = False
+    comparison: Comparison | None = None
+
+
+class ProjectRules:
+    """The warnings and refusals that keep a step from running under other rules than its author expects."""
+
+    def __init__(self) -> None:
+        self._names: dict[bytes, NearNames] = {}
+        self._told = deque[int](maxlen=TOLD_MAX)
+
+    def check(self, core: Core, form: StepForm, *, is_strict: bool) -> tuple[list[str], list[TermForm]]:
+        """The warnings for a step's log, and the causes for which it must not run."""
+        if form.follows:
+            return [], []
+        edits = list(_edits(core, form.policies))
+        warnings = [f"{edit.problem}. {edit.cure}" for edit in edits]
+        warnings += islice(self._near_names(core, form), NAMED_MAX)
+        stopping = [edit for edit in edits if edit.may_stop] if is_strict else []
+        if stopping and realm_foreseen(core, form.credential, form.ticket).startswith(PREVIEW):
+            return warnings, []
+        return warnings, [cause for edit in stopping for cause in _causes(core, form, edit)]
+
+    def untold(self, form: StepForm, warnings: list[str]) -> list[str]:
+        """The warnings that a step's log lacks. Only in Dagster do the steps of a run share a log."""
+        if form.orchestrator != "dagster":
+            return warnings
+        new = [text for text in warnings if hash((form.run, text)) not in self._told]
+        self._told.extend(hash((form.run, text)) for text in new)
+        return new
+
+    def _near_names(self, core: Core, form: StepForm) -> Iterator[str]:
+        policies = (held for coalition in core.coalitions.present() for held in coalition.policies)
+        self._names = {
+            held.digest: self._names.get(held.digest) or NearNames(held.policy) for held in policies
+        }
+        for asset in _outputs(core, form):
+            warnings = [text for names in self._names.values() for text in names.warnings(asset)]
+            if warnings and not any(names.has_entry(asset) for names in self._names.values()):
+                yield warnings[0]
+
+
+def _outputs(core: Core, form: StepForm) -> list[str]:
+    return [asset_id(core, name) for name in sorted({output.asset for output in form.outputs})]
+
+
+def _causes(core: Core, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
+    if not form.outputs:
+        return
+    effect = "Comity cannot tell what the edit would withhold"
+    if edit.comparison is not None:
+        effect = ". ".join(islice(_gains(core, form, edit.comparison), _ASSETS_NAMED))
+    if effect:
+        yield TermForm("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
+
+
+def _gains(core: Core, form: StepForm, comparison: Comparison) -> Iterator[str]:
+    inherited = comparison.classes_gained(
+        asset_id(core, name) for name in {read.asset for read in form.inputs}
+    )
+    for asset in _outputs(core, form):
+        phrases = [phrase for phrase in comparison.gained(asset) if phrase != GOVERN]
+        if phrases := phrases or comparison.withheld_by(inherited, asset):
+            yield f"For {named_here(core, asset)} the edit would: {'; '.join(phrases)}"
+
+
+def _edits(core: Core, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
+    # A developer's node takes the project's rules by itself, and adapts them.
+    if not policies or usual_realm(core).startswith(PREVIEW):
+        return
+    folders = {texts.coalition for texts in policies}
+    for texts in policies:
+        cores = [
+            coalition
+            for coalition in core.coalitions.present()
+            if texts.coalition == (coalition.name if coalition.name in folders else "")
+        ]
+        if cores and (edit := _edit(texts, cores)):
+            yield edit
+
+
+def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
+    """Compare a policy with the coalitions that it may belong to. The organization's own coalition goes first."""
+    source = _compiled(texts.path, tuple(texts.files.items()))
+    cores = sorted(cores, key=lambda core: not core.is_alone)
+    if isinstance(source, str):
+        problem = f"the rules in {texts.path} have an error, and are not in force: {source}"
+        return _Edit(problem, f"Correct it, and run `{_command(cores[0])}`", cores[0].is_alone)
+    if any(_is_same(source.policy, held.policy) for core in cores for held in core.policies):
+        return None
+    for core in cores:
+        earlier = (
+            policy
+            for epoch in core.holdings.epochs.values()
+            for policy in _policies(core, epoch.body).values()
+        )
+        if any(_is_same(source.policy, policy) for policy in earlier):
+            problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
+            return _Edit(problem, f"Update the project, or go back to its rules with `{_command(core)}`")
+    core = next(
+        (core for core in cores if source.name in _policies(core, core.holdings.epoch.body)), cores[0]
+    )
+    empty = msgspec.structs.replace(source.policy, assets=(), releases=())
+    before = _policies(core, core.holdings.epoch.body).get(source.name, empty)
+    return _Edit(
+        f"the rules in {texts.path} were edited, and are not in force",
+        f"Run `{_command(core)}`" + ("" if core.is_alone else ", and have the partners sign"),
+        core.is_alone,
+        Comparison(before, source.policy),
+    )
+
+
+@lru_cache(maxsize=16)
+def _compiled(path: str, files: tuple[tuple[str, str], ...]) -> PolicySource | str:
+    """A policy, or its error."""
+    try:
+        source = read_policy(Path(path), {Path(name): text for name, text in files})
+        source.require_sound()
+    except ConfigError as exc:
+        return str(exc)
+    return source
+
+
+def _policies(core: Core, epoch: Epoch) -> dict[str, Policy]:
+    records = filter(None, (core.holdings.with_body("policy", digest) for digest in epoch.policies))
+    return {held.record.header.name: held.body for held in records if is_a(held, Policy)}
+
+
+def _is_same(edited: Policy, held: Policy) -> bool:
+    return msgspec.structs.replace(edited, salt=held.salt) == held
+
+
+def _command(core: Core) -> str:
+    is_default = [other for other in core.coalitions.present() if other.is_alone] == [core]
+    return "comity policy publish" + ("" if is_default else f" --coalition {shlex.quote(core.name)}")

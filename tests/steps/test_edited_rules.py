@@ -1,0 +1,175 @@
+"""Steps whose project has rules that are not in force, and outputs that nearly match a stricter entry."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import dagster as dg
+import pytest
+
+import comity
+import command_line
+from comity.dagster_bridge import govern
+from comity.node.client.forms import PolicyTexts
+from comity.node.home.config import read_config, write_config
+from comity.steps.node_access.node_place import project_policies
+from scripted import copy, make
+from studies import BASE, INSTITUTE, NORTH, REFUSED, on, policy, studies
+
+pytestmark = pytest.mark.xdist_group("edited_rules")
+FILE = Path("comity/policy.toml")
+OUTGOING = ("partner_export", "orders_2025", "region_a", "exports/**")
+INTERNAL = ("patients", "partner_exports")
+ENTRIES = {f"*/{name}": "outgoing" for name in OUTGOING} | {f"*/{name}": "internal" for name in INTERNAL}
+POLICY = policy(ENTRIES, more='[column_classes.outgoing]\npersonal = ["email"]\n').partition("\n")[2]
+SHARED = policy({"*/pooled": "internal"})
+DROP = 'drop = ["name"]'
+
+
+def edit(asset="partner_export", line=DROP):
+    FILE.write_text(POLICY.replace(f'"*/{asset}"\n', f'"*/{asset}"\n{line}\n'))
+
+
+def ask(member, *assets, **changes):
+    return member.step(*assets, policies=project_policies(Path()), **changes)
+
+
+@pytest.fixture(scope="module")
+def members():
+    with studies() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        settings, file = north.home / "node.toml", here.place / "policy.toml"
+        write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
+        file.write_text(POLICY)
+        for member in (north, institute):
+            here.found("home", [member], policy(ENTRIES))
+            member.comity("policy", "publish", "--policy", file, "--yes")
+        here.found("study", [north, institute], SHARED)
+        yield north, institute
+
+
+@pytest.fixture
+def north(members, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COMITY_HOME", str(members[0].home))
+    Path("job.py").touch()
+    FILE.parent.mkdir()
+    FILE.write_text(POLICY)
+    return members[0]
+
+
+def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(north, caplog):
+    make("patients", code_root=".")
+    assert not caplog.text
+    edit(line='drop = ["days"]')
+    make("patients", code_root=".")
+    assert "comity/policy.toml were edited, and are not in force" in caplog.text
+    with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`$"):
+        copy("patients", "partner_export", code_root=".")
+    assert "drop days" in north.says("why", "partner_export", "--coalition", "home")
+    north.comity("policy", "publish")
+    assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
+    FILE.write_text(POLICY)
+    north.comity("policy", "publish", "--yes")
+    edit(line='drop = ["days"]')
+    assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name", "days")
+    assert "no longer in force" in caplog.text
+
+
+def test_a_new_class_of_an_input_stops_the_step_that_would_drop_it(north):
+    north.make("patients")
+    edit("patients", 'column_classes = { personal = ["name"] }')
+    assert "more input columns as personal" in ask(north, "partner_export", "patients").causes[0].message
+    assert ask(north, "partner_exports", "patients").permit
+
+
+@pytest.mark.parametrize(("line", "outcome"), [("", "ungoverned"), (DROP, "refuse")])
+def test_an_asset_that_only_the_edit_governs(north, line, outcome):
+    FILE.write_text(f'{POLICY}[[assets]]\npattern = "*/new"\ndata_class = "internal"\n{line}')
+    assert ask(north, "new").outcome == outcome
+
+
+@pytest.mark.parametrize(
+    "text",
+    [b"[[", b"\xff", b"recognises = 1", b'rules = "\\u0000"', b'rules = "policy.toml"\n' + POLICY.encode()],
+)
+def test_an_error_stops_every_step_only_under_the_setting(north, members, text):
+    FILE.write_bytes(text)
+    assert [cause.code for cause in ask(north, "patients").causes] == ["rules_not_published"]
+    answer = ask(members[1], "patients")
+    assert answer.permit
+    assert "have an error" in answer.warnings[0]
+
+
+def test_the_node_opens_no_file(north):
+    answer = north.step("patients", policies=[PolicyTexts(str(FILE.absolute()), {})])
+    assert "this file is missing" in answer.warnings[0]
+
+
+def test_rules_with_partners_only_warn(north):
+    folder = Path("comity/study")
+    folder.mkdir()
+    (folder / "policy.toml").write_text(SHARED)
+    (folder / "policy.cedar").write_text(BASE)
+    assert not ask(north, "pooled").warnings
+    (folder / "policy.cedar").write_text(BASE + on("pooled", REFUSED))
+    answer = ask(north, "pooled")
+    assert answer.permit
+    assert "publish --coalition study`" in answer.warnings[0]
+
+
+def test_audit_mode_and_previews_only_warn(north):
+    edit("region_a")
+    automation = (
+        "--kind",
+        "automation",
+        "--node-key",
+        "--subject",
+        "automation/pr",
+        "--class",
+        "data-steward",
+    )
+    north.comity("credential", "issue", *automation, "--realm", "preview/pr-1", "--coalition", "home")
+    preview = ask(north, "region_a", credential="preview/pr-1")
+    north.comity("observe", "start", "*/region_a")
+    audited = ask(north, "region_a")
+    assert preview.permit
+    assert audited.in_audit_mode
+    assert preview.warnings == audited.warnings != []
+
+
+def test_a_command_does_not_start(north):
+    edit()
+    Path("i.toml").write_text(
+        'step = "s"\n[outputs.o]\nasset = "partner_export"\nfile = "partner_export.csv"\nformat = "csv"'
+    )
+    result = command_line.comity(
+        "exec", "--home", north.home, "--intent", "i.toml", "--", "touch", "ran", status=1
+    )
+    assert "drop name" in result.errors
+    assert not Path("ran").exists()
+
+
+@pytest.mark.usefixtures("north")
+def test_a_run_of_dagster_warns_once():
+    edit()
+    assets = [dg.asset(name=name)(lambda: 1) for name in ("one", "two", "partner_export")]
+    job = govern(dg.Definitions(assets), code_root=".").resolve_implicit_global_asset_job_def()
+    with dg.DagsterInstance.ephemeral() as instance:
+        run = job.execute_in_process(instance=instance, raise_on_error=False)
+        lines = [entry.user_message for entry in instance.all_logs(run.run_id)]
+    assert sum(line.startswith("Comity: the rules in") for line in lines) == 1
+    (failure,) = run.get_step_failure_events()
+    assert "would: drop name" in failure.step_failure_data.error.message
+
+
+@pytest.mark.parametrize(
+    "name", ["partner_exprot", "partner_expor", "Partner-Export", "exprots/all", "ordres_2025"]
+)
+def test_a_mistyped_name_warns(north, name):
+    (warning,) = north.step(name).warnings
+    assert warning.startswith(f"{name} nearly matches the stricter entry */")
+
+
+@pytest.mark.parametrize("name", ["orders_2024", "region_b", "partner_exports", "partner_report", "patiens"])
+def test_other_names_do_not_warn(north, name):
+    assert not north.step(name).warnings
