@@ -275,6 +275,12 @@ def _content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> by
     return data
 
 
+def _require_no_cedar(document: TomlDocument, path: Path, texts: Mapping[Path, str] | None) -> None:
+    if path.exists() if texts is None else path in texts:
+        problem = f'missing, so {path.name} would not count: write rules = "{path.name}", or remove it'
+        raise document.error(("rules",), problem)
+
+
 def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySource:
     """Read a policy and its rules. With `texts`, these stand for all files, and the disk is not read.
 
@@ -299,12 +305,8 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         )
         for position, e in enumerate(read.assets)
     )
-    beside = path.parent / f"{path.stem}.cedar"
-    if not read.rules and (beside.exists() if texts is None else beside in texts):
-        name = beside.name
-        raise document.error(
-            ("rules",), f'missing, so {name} would not count: write rules = "{name}", or remove it'
-        )
+    if not read.rules:
+        _require_no_cedar(document, path.parent / f"{path.stem}.cedar", texts)
     rules_path = path.parent / read.rules if read.rules else path
     written = read_rules(rules_path, texts) if read.rules else standard_rules(assets)
     lines = compile_lines(document, read.assets, assets, written)
