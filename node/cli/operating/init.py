@@ -152,7 +152,11 @@ def _found(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
     is_new, folders = home.is_free(), (home.keys, home.tokens, home.path)
     before = {path for folder in folders for path in folder.glob("*")}
     try:
-        found_coalition(coalition, [(home, replace(wanted, purpose=purpose))], hand.passphrase)
+        found_coalition(
+            coalition,
+            [(home, replace(wanted, purpose=purpose, require_published_rules=True))],
+            hand.passphrase,
+        )
     except BaseException:
         # A home is whole, or it is missing. Otherwise the next try would find a node there.
         made = {path for each in folders for path in each.glob("*")} - before

@@ -636,4 +636,5 @@ def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeyp
     with (place / "comity/policy.cedar").open("a") as rules:
         rules.write('@id("more") permit(principal, action == Action::"include", resource is Column);\n')
     (warned,) = [each for each in looked(home) if each.check == "policies" and each.verdict == "warning"]
-    assert warned.command.startswith("comity policy publish comity/policy.toml")
+    assert warned.command.startswith("comity policy publish")
+    assert "\nrequire_published_rules = true" in home.config.read_text()
