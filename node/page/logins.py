@@ -64,7 +64,9 @@ class Logins:
             not hmac.compare_digest(state.encode(), wanted.encode())
             or int(ticket.split(".", maxsplit=1)[0]) < asked_at
         ):
-            raise Refused("login_wrong", "this login did not begin here, or is too old", 403, "Log in again.")
+            raise Refused(
+                "login_wrong", "this login did not begin here, or is too old", 403, "Sign in again."
+            )
         person = await self._ask(partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce))
         session = self._sessions.admit(person.subject, asked_at + config.login_recheck_s)
         how = "refresh token" if person.refresh_token else "browser"

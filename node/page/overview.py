@@ -145,7 +145,7 @@ def _state(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> A
     found = [
         not said["quorum_reachable"] and (said["undecidable"] or "nothing can be decided now"),
         not said["governance_complete"] and "the rules have not arrived, so your node cannot vote",
-        not said["engine_accepted"] and "the coalition does not accept this release of your node",
+        not said["engine_accepted"] and "the coalition does not accept your node's version of Comity",
         not said["votes"] and "your node does not vote now",
         0 < ends < said["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
     ]

@@ -37,7 +37,7 @@ def result_details(core: Core, name: str) -> ResultDetails:
     made = held_version(core, target_of(core, name))
     results, governance, body = results_of(core, made), governance_in(core), made.body
     state, intent = made.header.governance, core.holdings.get(body.intent, Intent)
-    part = f", part {words.name(body.partition)}" * bool(body.partition)
+    part = f", partition {words.name(body.partition)}" * bool(body.partition)
     rows = f"{body.content.rows:,} rows, " * bool(body.content.columns)
     own = [data_of(governance, body.asset, state, body.content.columns)] if state else []
     read = data_read(core, governance, intent) if intent else []

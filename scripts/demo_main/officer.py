@@ -102,7 +102,7 @@ class OfficersBrowser:
             page.screenshot(path=picture, full_page=True)
             page.get_by_label("The copy for every other member").get_by_role("button", name="Approve").click()
             page.locator("#sign").click()
-            page.locator("#outcome", has_text="Your approval was handed in").wait_for()
+            page.locator("#outcome", has_text="Your approval was submitted").wait_for()
             return " ".join(cells)
 
         return self._at_page(at)

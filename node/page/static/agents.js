@@ -1,6 +1,6 @@
 // Agents: who has delegated what to them, what they have asked, got and made, and the SQL that somebody approves.
 
-import { el, facts, list, quoted, time, visible } from "./dom.js";
+import { codeName, el, facts, list, quoted, time, visible } from "./dom.js";
 import { hex, sha256, unhex } from "./records.js";
 import { row, sourceOf, subject } from "./sentence.js";
 import { get } from "./server.js";
@@ -26,7 +26,7 @@ export async function statement({ body }, said) {
   if (body.run.orchestrator !== ORCHESTRATOR) return null;
   const known = said.statement && (await isSigned(said.statement, body));
   const opens = body.classes.every((group) => sourceOf(group.asset));
-  const tables = body.classes.map((group) => [quoted(sourceOf(group.asset) || group.asset), " with the columns ", row((group.columns ?? []).map(quoted), COLUMNS_MAX)]);
+  const tables = body.classes.map((group) => [codeName(sourceOf(group.asset) || group.asset), " with the columns ", row((group.columns ?? []).map(codeName), COLUMNS_MAX)]);
   return el(
     "section",
     { class: "card", id: "statement" },
@@ -54,7 +54,7 @@ const state = (words) => badge(words === "in force" ? "counts" : "away", words);
 const delegator = (each) => (each.delegators.length ? each.delegators.map((name, i) => [i ? ", under " : "", subject(name)]) : each.member);
 
 function agent(said) {
-  const intents = said.intents.map((each) => [time(each.at), " ", el("a", { href: `#/intent/${each.intent}` }, row(each.assets.map(({ asset }) => quoted(asset)))), `: ${each.standing}`]);
+  const intents = said.intents.map((each) => [time(each.at), " ", el("a", { href: `#/intent/${each.intent}` }, row(each.assets.map(({ asset }) => codeName(asset)))), `: ${each.standing}`]);
   return {
     title: "Agent",
     data: said,
@@ -63,7 +63,7 @@ function agent(said) {
       el("p", { class: "commands" }, "Its organization stops it with ", el("code", {}, `comity agent suspend ${said.agent}`)),
       el("h2", {}, "Delegated to it"),
       said.credentials.filter((each) => each.current || each.state === "replaced").map(delegation),
-      el("h2", {}, "Asked, got and made"),
+      el("h2", {}, "Tool calls"),
       list(said.calls.map(call), { id: "calls" }) || el("p", {}, "Your node knows no call of a tool. It only knows those of its own organization's agents."),
       said.next ? el("p", {}, el("a", { href: placeOf(said.agent, said.next), id: "older" }, "Older calls")) : null,
       intents.length ? [el("h2", {}, "Its other requests"), list(intents, { id: "intents" })] : null,
@@ -72,13 +72,13 @@ function agent(said) {
 }
 
 function delegation(each) {
-  const patterns = (some) => (some.length ? row(some.map(quoted)) : "nothing");
+  const patterns = (some) => (some.length ? row(some.map(codeName)) : "nothing");
   return el(
     "div",
     { class: "card delegation" },
     facts(
       ["by", delegator(each)],
-      ["in", quoted(each.coalition_name)],
+      ["in", codeName(each.coalition_name)],
       ["state", each.state, each.suspended_until ? [" until ", time(each.suspended_until)] : null,
         each.state === "in force" && each.unconfirmed ? ", but waits for comity node restore --confirm" : null],
       ["reads", patterns(each.reads)],
@@ -98,11 +98,11 @@ function call(each) {
     time(each.at),
     " ",
     el("strong", {}, each.tool),
-    Object.entries(others).map(([name, value]) => [", ", quoted(`${name}: ${typeof value === "string" ? value : JSON.stringify(value)}`)]),
+    Object.entries(others).map(([name, value]) => [", ", codeName(`${name}: ${typeof value === "string" ? value : JSON.stringify(value)}`)]),
     `: ${each.outcome}`,
     each.code ? [", ", quoted(each.detail || each.code)] : null,
     each.version ? [", ", el("a", { href: `#/lineage/${each.version}` }, `made ${rows}`)] : each.rows ? `, got ${rows}` : null,
-    each.tables.length ? [", from ", row(each.tables.map(quoted))] : null,
+    each.tables.length ? [", from ", row(each.tables.map(codeName))] : null,
     each.intents.map((intent) => [" (", el("a", { href: `#/intent/${intent}` }, "request"), ")"]),
     text ? sql(text) : null,
   ];

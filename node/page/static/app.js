@@ -164,7 +164,7 @@ function ended() {
   turn += 1;
   nav.hidden = true;
   who.textContent = "";
-  // A person who was signing has to know that nothing was handed in.
+  // A person who was signing has to know that nothing was submitted.
   say(state.failed ? state.said : "");
   document.title = "Comity";
   if (hasProvider) {
@@ -173,8 +173,8 @@ function ended() {
   }
   replace(
     main,
-    el("h1", { id: "title", tabindex: "-1" }, "No session"),
-    el("p", {}, "You are not logged in, or the session has ended. Ask the person who runs your organization's node for a new link. Open it within two minutes: it works once."),
+    el("h1", { id: "title", tabindex: "-1" }, "Signed out"),
+    el("p", {}, "You are not signed in, or the session has ended. Ask the person who runs your organization's node for a new link. Open it within two minutes: it works once."),
     el("p", { class: "commands" }, "This command prints a link: ", el("code", {}, "comity page")),
   );
 }
@@ -185,9 +185,9 @@ function offerLogin() {
   const go = (silent) => logIn(silent).catch((error) => say(`${error.message}. ${error.hint || ""}`));
   replace(
     main,
-    el("h1", { id: "title", tabindex: "-1" }, "No session"),
-    el("p", {}, "You are not logged in, or the session has ended."),
-    el("p", { class: "actions" }, el("button", { id: "login", class: "primary", on: { click: () => go(false) } }, "Log in")),
+    el("h1", { id: "title", tabindex: "-1" }, "Signed out"),
+    el("p", {}, "You are not signed in, or the session has ended."),
+    el("p", { class: "actions" }, el("button", { id: "login", class: "primary", on: { click: () => go(false) } }, "Sign in")),
     el("p", { class: "commands" }, "The person who runs your organization's node can also print a link: ", el("code", {}, "comity page")),
   );
   if (!mayLeave || document.hidden || !mayRenew()) return;

@@ -3,7 +3,7 @@
 
 import { statement } from "./agents.js";
 import { inCoalition } from "./commands.js";
-import { el, facts, folded, id, list, localInput, quoted, time } from "./dom.js";
+import { codeName, el, facts, folded, id, list, localInput, quoted, time } from "./dom.js";
 import { labelled } from "./labelled.js";
 import { approval, declining, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
 import { made, row, subject } from "./sentence.js";
@@ -63,7 +63,7 @@ const slot = ({ asset, items }) => ({ asset, items: items.length, partitions: [i
 function warnings({ body }, said) {
   return list(
     [
-      ...further(body).map((name) => ["The request says something that this page cannot show: ", quoted(name), "."]),
+      ...further(body).map((name) => ["The request says something that this page cannot show: ", codeName(name), "."]),
       ...Object.keys(said.votes).filter((member) => said.votes[member] === "refuse").map((member) => `${member} votes against it.`),
       ...said.causes.filter((each) => each.code === "owner_departed").map((each) => `${each.message}.`),
     ],
@@ -79,19 +79,19 @@ function asked(shown, said) {
   return [
     body.classes.map((group) => output(group, said, body.classes)),
     facts(
-      ["asked for by", quoted(body.requester)],
-      ["organization", quoted(header.member)],
-      ["purpose", quoted(body.purpose)],
-      ["environment", quoted(header.realm)],
+      ["asked for by", codeName(body.requester)],
+      ["organization", codeName(header.member)],
+      ["purpose", codeName(body.purpose)],
+      ["environment", codeName(header.realm)],
       ["asked", time(header.at)],
       ["open until", time(body.expires), `, at most ${body.attempts_max} attempts`],
-      ["run", quoted(run.run)],
-      ["job", quoted(run.job ?? "")],
-      ["step", quoted(run.step ?? "")],
-      ["orchestrator", quoted(run.orchestrator)],
-      ["code", id(hex(code.digest)), code.location ? [" at ", quoted(code.location)] : null, code.revision ? [", revision ", quoted(code.revision)] : null],
-      code.authors?.length ? ["its authors", quoted(code.authors.join(", "))] : null,
-      code.reviewers?.length ? ["its reviewers", quoted(code.reviewers.join(", "))] : null,
+      ["run", codeName(run.run)],
+      ["job", codeName(run.job ?? "")],
+      ["step", codeName(run.step ?? "")],
+      ["orchestrator", codeName(run.orchestrator)],
+      ["code", id(hex(code.digest)), code.location ? [" at ", codeName(code.location)] : null, code.revision ? [", revision ", codeName(code.revision)] : null],
+      code.authors?.length ? ["its authors", codeName(code.authors.join(", "))] : null,
+      code.reviewers?.length ? ["its reviewers", codeName(code.reviewers.join(", "))] : null,
       ["credential", id(hex(body.credential))],
     ),
     el("p", { class: "quiet" }, "Digest of the request, computed in this browser: ", el("code", { class: "whole", id: "digest" }, hex(shown.digest))),
@@ -117,24 +117,24 @@ function further(body) {
 function output(group, said, all) {
   const classes = (said.data_classes[group.asset] || []).join(", ") || "no data class";
   const inputs = group.inputs ?? [];
-  const parents = (group.parents ?? []).map((each) => [el("bdi", { class: "asset" }, all[each]?.asset ?? "nothing"), ", which the same step makes"]);
+  const parents = (group.parents ?? []).map((each) => [codeName(all[each]?.asset ?? "nothing"), ", which the same step makes"]);
   parents.push(...(group.crossings ?? []).map(crossing));
   const any = inputs.length || parents.length || group.items.some((item) => item.inputs?.length);
   return el(
     "div",
     { class: "output" },
-    el("h2", {}, "Make ", el("bdi", { class: "asset" }, group.asset)),
-    el("p", {}, `classed ${classes}`, group.media_type ? [", as ", quoted(group.media_type)] : null),
+    el("h2", {}, "Make ", codeName(group.asset)),
+    el("p", {}, `classed ${classes}`, group.media_type ? [", as ", codeName(group.media_type)] : null),
     el("p", isLasting(group) ? { class: "lasting" } : {}, takenBack(group)),
     list(
       group.items.map((item) => [
-        item.partition ? ["partition ", quoted(item.partition), ", "] : null,
-        `generation ${item.generation}`,
+        item.partition ? ["partition ", codeName(item.partition), ", "] : null,
+        `version ${item.generation}`,
         item.previous ? [" after ", id(hex(item.previous))] : null,
         list((item.inputs ?? []).map((each) => input(each, said))),
       ]),
     ),
-    el("p", {}, group.columns?.length ? ["columns ", group.columns.map((each, i) => [i ? ", " : "", quoted(each)])] : "no columns are declared"),
+    el("p", {}, group.columns?.length ? ["columns ", group.columns.map((each, i) => [i ? ", " : "", codeName(each)])] : "no columns are declared"),
     group.source ? el("p", {}, "code digest ", id(hex(group.source))) : null,
     list((group.column_notes ?? []).map(columnNote)),
     inputs.length || parents.length ? el("h3", {}, "From") : null,
@@ -146,16 +146,16 @@ function output(group, said, all) {
 /** The requester's word on one column. It can only add classes. */
 const columnNote = ({ name, classes, sources, copy_of }) => [
   "column ",
-  quoted(name),
-  (classes ?? []).map((each) => [", classed ", quoted(each)]),
-  (sources ?? []).map((each) => [", made from ", quoted(each)]),
-  (copy_of ?? []).map((source) => [", holds the values of ", quoted(source)]),
+  codeName(name),
+  (classes ?? []).map((each) => [", classed ", codeName(each)]),
+  (sources ?? []).map((each) => [", made from ", codeName(each)]),
+  (copy_of ?? []).map((source) => [", holds the values of ", codeName(source)]),
 ];
 
 /** Data of another coalition of the requester. Only the requester vouches for what is said of them. */
 function crossing({ asset, state, marked }) {
   return [
-    asset ? el("bdi", { class: "asset" }, asset) : "internal data",
+    asset ? codeName(asset) : "internal data",
     `, by the requester's own word owned by ${state.owners.join(", ")} and classed ${(state.data_classes ?? []).join(", ") || "nothing"}`,
     marked ? ", derived from a version that was invalidated" : null,
   ];
@@ -173,9 +173,9 @@ function input(bytes, said) {
   const known = said.inputs[hex(bytes)];
   if (!known || !known.held) return [id(hex(bytes)), ", which is not held here"];
   return [
-    el("a", { href: `#/lineage/${hex(bytes)}` }, el("bdi", { class: "asset" }, known.asset)),
-    known.partition ? [" partition ", quoted(known.partition)] : null,
-    `, generation ${known.generation}, owned by ${known.owners.join(", ") || "nobody known"}, classed ${known.data_classes.join(", ") || "nothing"}, tier ${known.tier} (`,
+    el("a", { href: `#/lineage/${hex(bytes)}` }, codeName(known.asset)),
+    known.partition ? [" partition ", codeName(known.partition)] : null,
+    `, version ${known.generation}, owned by ${known.owners.join(", ") || "nobody known"}, classed ${known.data_classes.join(", ") || "nothing"}, tier ${known.tier} (`,
     id(hex(bytes)),
     ")",
   ];
@@ -219,7 +219,7 @@ function yours(shown, said, may, key, state, again) {
 function signer(said, may, chosen) {
   return may.length > 1
     ? el("p", {}, el("label", { for: "credential" }, "You answer as"), el("select", { id: "credential", name: "credential", on: keeping(said.intent) }, may.map((each) => el("option", { value: each.credential, selected: each === chosen }, `${each.subject} (${each.classes.join(", ")})`))))
-    : el("p", {}, "You answer as ", subject(chosen.subject), ", in the role ", row(chosen.classes.map(quoted)), ".");
+    : el("p", {}, "You answer as ", subject(chosen.subject), ", in the role ", row(chosen.classes.map(codeName)), ".");
 }
 
 function buttons(said, chosen, state, again) {
@@ -255,11 +255,11 @@ function question(shown, said, key, chosen, state, again) {
       const at = await signingTime();
       const made = await (approves ? approval(person, shown, at, Math.floor(new Date(fields.until.value).getTime() / 1000)) : declining(person, shown, at, reason));
       const done = await post("/api/records", { record: toBase64(made.bytes) });
-      const told = done.told.length ? `, and told to ${done.told.join(", ")}` : "";
+      const told = done.told.length ? `, and sent to ${done.told.join(", ")}` : "";
       drafts.delete(said.intent);
-      Object.assign(state, { said: `${approves ? "Your approval" : "Your decline"} was handed in${told}.`, failed: false });
+      Object.assign(state, { said: `${approves ? "Your approval" : "Your decline"} was submitted${told}.`, failed: false });
     } catch (error) {
-      Object.assign(state, { said: `Not handed in: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
+      Object.assign(state, { said: `Not submitted: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
     }
     again("outcome");
   };
@@ -281,7 +281,7 @@ function question(shown, said, key, chosen, state, again) {
 
 /** What is signed, in words that come from the signed bytes. */
 function meaning({ header, body }, approves) {
-  const what = [made(body.classes.map(slot), header.member, header.realm), " for the purpose ", quoted(body.purpose)];
+  const what = [made(body.classes.map(slot), header.member, header.realm), " for the purpose ", codeName(body.purpose)];
   if (approves) return [`You sign that ${header.member} may make `, what, ", exactly as ", subject(body.requester), " asks. The organizations still vote on it."];
   return [`You sign that you do not approve that ${header.member} makes `, what, ". The requester reads your reason and who you are. Somebody else may still approve the request, and so may you."];
 }
@@ -289,7 +289,7 @@ function meaning({ header, body }, approves) {
 function until(said) {
   const latest = localInput(said.now + HOURS_MAX * HOUR_S);
   const value = draft(said.intent).until || latest;
-  return [el("label", { for: "until" }, "Your approval holds until"), el("input", { id: "until", name: "until", type: "datetime-local", required: true, min: localInput(said.now + 60), max: latest, value, on: keeping(said.intent) })];
+  return [el("label", { for: "until" }, "Your approval is valid until"), el("input", { id: "until", name: "until", type: "datetime-local", required: true, min: localInput(said.now + 60), max: latest, value, on: keeping(said.intent) })];
 }
 
 export function why(said) {

@@ -85,6 +85,11 @@ export function time(seconds) {
   return el("time", { datetime: moment.toISOString() }, words);
 }
 
+/** A name that somebody chose, as code. Its frame and its own direction keep it apart from our words. */
+export function codeName(value) {
+  return el("code", { class: "named", dir: "auto" }, value);
+}
+
 /** A free text of somebody's, apart from ours by its own direction and in quotes, which it cannot close itself. */
 export function quoted(value) {
   return el("bdi", { class: "quoted" }, document.createTextNode(paired(visible(value))));

@@ -2,7 +2,7 @@
 
 import { approvalRow } from "./approve.js";
 import { command, inCoalition } from "./commands.js";
-import { el, facts, id, list, quoted, time } from "./dom.js";
+import { codeName, el, facts, id, list, time } from "./dom.js";
 import { canKeepKey, companion, forgetKey, importKey, makeKey } from "./keys.js";
 import { subject } from "./sentence.js";
 import { choose, get } from "./server.js";
@@ -55,7 +55,7 @@ function withKey(held, said, state, again) {
   const copy = attempt(state, again, () => navigator.clipboard.writeText(file), "Copied.");
   const issue = `comity credential issue --subject operator/ID --kind person --class CLASS --action approve --asset '*/**' --public my-key.pub.json`;
   return [
-    el("section", { class: "card" }, el("h2", {}, "Its public half"), el("p", {}, "Give this file to the person who keeps your organization's key, in a way that lets them check that it is yours."), el("pre", { id: "companion", tabindex: "0" }, document.createTextNode(file)), el("p", { class: "actions" }, el("button", { id: "copy", on: { click: copy } }, "Copy"), el("a", { class: "button", id: "download", download: "my-key.pub.json", href: `data:application/json,${encodeURIComponent(file)}` }, "Download")), el("p", {}, "They issue a credential with this command:"), el("p", { class: "commands" }, command(issue))),
+    el("section", { class: "card" }, el("h2", {}, "Your public key"), el("p", {}, "Give this file to the person who keeps your organization's key, in a way that lets them check that it is yours."), el("pre", { id: "companion", tabindex: "0" }, document.createTextNode(file)), el("p", { class: "actions" }, el("button", { id: "copy", on: { click: copy } }, "Copy"), el("a", { class: "button", id: "download", download: "my-key.pub.json", href: `data:application/json,${encodeURIComponent(file)}` }, "Download")), el("p", {}, "They issue a credential with this command:"), el("p", { class: "commands" }, command(issue))),
     el("section", { class: "card" }, el("h2", {}, "Your credentials"), said.credentials.length ? said.credentials.map(credential) : el("p", { id: "no-credential" }, `Your node does not know a credential for this key${inCoalition()} yet.`), said.elsewhere.map(elsewhere)),
     el("section", { class: "card" }, el("h2", {}, "What you approved"), said.approvals.length ? list(said.approvals.map((each) => [el("a", { href: `#/intent/${each.intent}`, id: `of-${each.approval.slice(0, 16)}` }, el("bdi", {}, each.assets.join(", "))), " ", approvalRow(each, held, said.coalition, state, again)])) : el("p", { class: "quiet" }, "Your node knows no approval by this key."), said.older ? el("p", {}, "Older approvals are not listed.") : null),
     el("section", { class: "card" }, el("h2", {}, "Forget it"), forgetting(state, again)),
@@ -65,7 +65,7 @@ function withKey(held, said, state, again) {
 /** Another coalition of the node in which the key has a credential. */
 function elsewhere({ name, coalition }) {
   const show = el("button", { id: `in-${coalition.slice(0, 16)}`, on: { click: () => choose(coalition) } }, "Show it");
-  return el("p", { class: "elsewhere" }, "This key has a credential in the coalition ", quoted(name), ". ", show);
+  return el("p", { class: "elsewhere" }, "This key has a credential in the coalition ", codeName(name), ". ", show);
 }
 
 function credential(each) {

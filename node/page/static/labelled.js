@@ -1,9 +1,9 @@
 // A few labelled facts, with which a request or a result opens.
 
-import { el, facts, quoted } from "./dom.js";
+import { codeName, el, facts } from "./dom.js";
 
 /** A part of a line: our own words, an element, `{ name }` for a text that somebody else chose, or a list of parts. */
-export const spoken = (part) => (Array.isArray(part) ? part.map(spoken) : part instanceof Node || part?.name === undefined ? part : quoted(part.name));
+export const spoken = (part) => (Array.isArray(part) ? part.map(spoken) : part instanceof Node || part?.name === undefined ? part : codeName(part.name));
 
 /** Rows of `{ label, lines }`. Each line is a paragraph, and a row without lines is left out. */
 export function labelled(rows) {

@@ -1,134 +1,103 @@
-// What a data set was made from, back through partners: a drawing of the nearest data sets, and a list of all.
+// The lineage of a data set, back through partners: a drawing of the nearest data sets, and a list of all.
 
-import { el, list, quoted, shape, visible } from "./dom.js";
-import { row } from "./sentence.js";
+import { command } from "./commands.js";
+import { codeName, el, folded, list, visible } from "./dom.js";
+import { lanes, nearest } from "./lanes.js";
+import { counted, row } from "./sentence.js";
 import { get } from "./server.js";
 import { badge } from "./words.js";
 
-const DRAWN_MAX = 40; // more cannot be told apart; the list has them
 const NAMED_MAX = 6;
-const BOX = { width: 168, height: 84 };
-const GAP = { x: 40, y: 16 };
+const ON_ARROW_MAX = 3;
+/** For each kind of evidence about columns: the words on an arrow, and those in the list. */
+const EVIDENCE = {
+  withheld: ["withheld", "Withheld"],
+  absent: ["checked as absent", "Not allowed, and absent when Comity checked the table"],
+  unseen: ["not allowed,\nbut not checked", "Not allowed, but Comity has not seen the table's columns"],
+};
 
 export async function lineage(name) {
-  const said = await get("/api/lineage", { name });
-  const drawn = said.assets.slice(0, DRAWN_MAX);
-  const members = new Set(said.assets.slice(1).map((each) => each.member));
-  const more = said.assets.length + said.assets_more - 1;
+  const answer = await get("/api/lineage", { name });
+  const { assets } = answer;
+  const drawn = nearest(assets);
+  const members = new Set(assets.slice(1).map(({ member }) => member));
+  const others = assets.length + answer.assets_more - 1;
   return {
     title: "Lineage",
-    data: said,
+    data: answer,
     content: [
-      el("h1", { id: "title", tabindex: "-1" }, "Lineage of ", quoted(pathOf(said.asset)), said.partition ? [" (part ", quoted(said.partition), ")"] : null),
-      el("p", { class: "lead" }, more ? `Made from ${more === 1 ? "one other data set" : `${more} other data sets`}, of ${members.size === 1 ? "one organization" : `${members.size} organizations`}.` : "Made from no other data set that the rules cover."),
-      more ? figure(drawn) : null,
-      said.assets.length > drawn.length ? el("p", { id: "not-drawn" }, `The drawing has the ${drawn.length} nearest data sets. The list has ${said.assets.length - drawn.length} more.`) : null,
+      el("h1", { id: "title", tabindex: "-1" }, "Lineage of ", codeName(pathOf(answer.asset)), answer.partition ? [" (partition ", codeName(answer.partition), ")"] : null),
+      el("p", { class: "lead" }, others ? `Made from ${counted(others, "other data set")} of ${counted(members.size, "organization")}.` : "Your node knows no other data set that it was made from."),
+      answer.older ? el("p", {}, "This lineage is too long: the most distant versions are not drawn, listed or counted.") : null,
+      answer.unknown ? el("p", {}, `Your node lacks the records of ${counted(answer.unknown, "version")} in this lineage. The nodes that have them may be offline.`) : null,
+      assets.length > drawn.size ? el("p", { id: "not-drawn" }, `The drawing has ${drawn.size} of the nearest data sets. The list has ${assets.length - drawn.size} more.`) : null,
+      others ? el("p", { class: "quiet narrow" }, "Scroll the drawing sideways to see the inputs.") : null,
+      lanes(drawn, box, (dataSet) => arrowLabel(dataSet, drawn)),
       el("h2", {}, "Each data set"),
-      list(said.assets.map(told), { id: "ancestors" }),
-      said.assets_more ? el("p", {}, `${said.assets_more} more distant data sets are not listed.`) : null,
-      said.older ? el("p", {}, "Older versions are not listed.") : null,
-      said.unknown ? el("p", {}, `Your node does not know ${said.unknown === 1 ? "one version" : `${said.unknown} versions`} that this was made from. The nodes that have them are not online.`) : null,
+      list(assets.map(inWords), { id: "ancestors" }),
+      answer.assets_more ? el("p", {}, `${answer.assets_more} more distant data sets are not listed.`) : null,
+      folded("commands", "Commands", list([
+        ["List single versions: ", command("comity lineage ASSET")],
+        ["Invalidate a wrong version: ", command("comity invalidate ASSET")],
+        ["Waive your consent right over a result: ", command("comity waive --asset ASSET")],
+      ])),
     ],
   };
 }
 
 const pathOf = (asset) => asset.slice(asset.indexOf("/") + 1);
+const share = (count, all) => (count < all ? ` ${count.toLocaleString()} of ${all.toLocaleString()}` : "");
+const outcome = (mode) => (mode === "unknown" ? badge("away", "outcome unknown") : badge(mode));
+const modesOf = ({ modes }) => ["restrict", "unknown", "execute"].filter((mode) => modes[mode]);
 
-/** The decision on a data set, and later findings about it. */
-function outcome(each) {
-  return [
-    each.modes.length ? badge(each.modes.includes("restrict") ? "restrict" : "execute") : null,
-    each.wrong ? [" ", badge("barred", "invalidated")] : each.marked ? [" ", badge("marked")] : null,
-  ];
+function findings({ wrong, marked, versions }) {
+  const some = (count) => (count < versions ? `${count.toLocaleString()} ` : "");
+  return [wrong > 0 && [" ", badge("barred", `${some(wrong)}invalidated`)], marked > 0 && [" ", badge("marked", `${some(marked)}tainted`)]];
 }
 
-const versions = ({ versions: count }) => (count === 1 ? "" : `${count} versions`);
+function versionsOf({ versions, generation, partition, partitions }) {
+  if (versions === 1) return [`version ${generation}`, partition && [" of ", codeName(partition)]];
+  if (versions === partitions) return counted(partitions, "partition");
+  return [counted(versions, "version"), partitions > 1 && ` of ${counted(partitions, "partition")}`];
+}
 
-function told(each) {
+function inWords(dataSet) {
+  const { asset, actuation, member, modes, versions, conditions } = dataSet;
   // Partners may have data sets of one name.
-  const made = each.inputs.map((input) => quoted(input.startsWith(`${each.member}/`) ? pathOf(input) : input));
+  const inputs = dataSet.inputs.map((input) => codeName(input.startsWith(`${member}/`) ? pathOf(input) : input));
+  const rest = (count, named) => (count > named.length ? [`${count - named.length} more`] : []);
   return [
-    el("a", { href: `#/why/${each.actuation}`, id: `a-${each.actuation.slice(0, 16)}` }, el("bdi", { class: "asset" }, pathOf(each.asset))),
-    ` of ${each.member} `,
-    outcome(each),
-    versions(each) && ` ${versions(each)}`,
-    made.length ? [", made from ", row(made, NAMED_MAX)] : null,
+    el("a", { href: `#/why/${actuation}`, id: `a-${actuation.slice(0, 16)}` }, codeName(pathOf(asset))),
+    [` of ${member}, `, versionsOf(dataSet), ": "],
+    row(modesOf(dataSet).map((mode) => [outcome(mode), share(modes[mode], versions)])),
+    findings(dataSet),
+    inputs.length > 0 && [", made from ", row(inputs, NAMED_MAX)],
+    dataSet.left_out.map(({ evidence, in_all, columns, count }) => el("div", {}, EVIDENCE[evidence][1], in_all ? ": " : " (in some versions): ", row([...columns.map(codeName), ...rest(count, columns)]))),
+    conditions.length > 0 && el("div", {}, versions > 1 ? "Conditions in at least one permit: " : "Conditions of the permit: ", el("bdi", {}, [...conditions, ...rest(dataSet.conditions_count, conditions)].join("; "))),
   ];
 }
 
-function figure(assets) {
-  const places = placed(assets);
-  const width = Math.max(...[...places.values()].map(({ x }) => x)) + BOX.width;
-  const height = Math.max(...[...places.values()].map(({ y }) => y)) + BOX.height;
-  const arrows = assets.flatMap((each) => each.inputs.filter((input) => places.has(input)).map((input) => arrow(places.get(input), places.get(each.asset))));
-  const drawing = shape(
-    "svg",
-    // The list says the same in words.
-    { width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
-    arrows,
-    assets.map((each) => box(each, places.get(each.asset))),
-  );
-  const wide = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Drawing of the lineage. The list below says the same." }, drawing);
-  // The data set itself is at the right end. A drawing that is shown again keeps its place.
-  if (!document.getElementById("drawing")) requestAnimationFrame(() => { wide.scrollLeft = wide.scrollWidth; });
-  return wide;
+function box(dataSet) {
+  const link = { class: "box", href: `#/why/${dataSet.actuation}`, tabindex: "-1", title: visible(dataSet.asset) };
+  return el("a", link, codeName(pathOf(dataSet.asset)), el("span", {}, versionsOf(dataSet)), el("span", {}, findings(dataSet)));
 }
 
-/**
- * The place of each data set in the drawing: to the right of everything that it was made from. A data set can be made from an older
- * version of one that was made from it. Such a way back is drawn, and moves nothing.
- */
-function placed(assets) {
-  const inputs = new Map(assets.map((each) => [each.asset, each.inputs]));
-  const forward = new Map();
-  const order = [];
-  const visit = (name, above) => {
-    forward.set(name, inputs.get(name).filter((each) => inputs.has(each) && !above.has(each)));
-    for (const each of forward.get(name)) if (!forward.has(each)) visit(each, new Set(above).add(each));
-    order.unshift(name);
-  };
-  visit(assets[0].asset, new Set([assets[0].asset]));
-  const steps = new Map(order.map((name) => [name, 0]));
-  for (const name of order) for (const each of forward.get(name)) steps.set(each, Math.max(steps.get(each), steps.get(name) + 1));
-  const columns = [];
-  for (const name of order) (columns[steps.get(name)] ??= []).push(name);
-  const tallest = Math.max(...columns.map((column) => column.length));
-  const places = new Map();
-  columns.forEach((column, step) => {
-    // Beside what is made from it, so that few arrows cross.
-    const middle = (name) => {
-      const users = order.filter((each) => places.has(each) && forward.get(each).includes(name)).map((each) => places.get(each).y);
-      return users.reduce((sum, each) => sum + each, 0) / (users.length || 1);
-    };
-    const sorted = column.map((name) => [name, middle(name)]).sort((one, other) => one[1] - other[1]);
-    sorted.forEach(([name], i) => {
-      const y = ((tallest - column.length) / 2 + i) * (BOX.height + GAP.y);
-      places.set(name, { x: (columns.length - 1 - step) * (BOX.width + GAP.x), y });
-    });
-  });
-  return places;
-}
-
-function arrow(from, to) {
-  const [x, y, ex, ey] = [from.x + BOX.width, from.y + BOX.height / 2, to.x, to.y + BOX.height / 2];
-  const bend = Math.max(GAP.x / 2, Math.abs(ex - x) / 2);
-  return [
-    shape("path", { class: "way", d: `M${x} ${y}C${x + bend} ${y} ${ex - bend} ${ey} ${ex - 4} ${ey}` }),
-    shape("path", { class: "tip", d: `M${ex} ${ey}l-9 -5v10z` }),
-  ];
-}
-
-function box(each, { x, y }) {
-  const title = visible(`${each.asset}, ${versions(each) || "one version"}`);
-  return shape(
-    "foreignObject",
-    { x, y, ...BOX },
-    el(
-      "a",
-      { class: "box", href: `#/why/${each.actuation}`, tabindex: "-1", title },
-      el("bdi", { class: "asset" }, pathOf(each.asset)),
-      el("span", {}, each.member),
-      el("span", {}, outcome(each), each.versions > 1 ? ` ×${each.versions}` : null),
-    ),
-  );
+/** The lines on the arrow into a data set. A source that was allowed in full has no arrow. */
+function arrowLabel(dataSet, drawn) {
+  const { inputs, modes, versions, conditions_count: conditions } = dataSet;
+  const [mode] = modesOf(dataSet);
+  const cut = inputs.filter((input) => !drawn.has(input)).length;
+  const details = [
+    modes[mode] < versions && `in${share(modes[mode], versions)}`,
+    ...dataSet.left_out.flatMap(({ evidence, in_all, columns, count }) => [
+      ...EVIDENCE[evidence][0].split("\n"),
+      !in_all && "in some versions",
+      ...columns.slice(0, ON_ARROW_MAX).map(codeName),
+      count > ON_ARROW_MAX && `and ${count - ON_ARROW_MAX} more`,
+    ]),
+    conditions > 0 && counted(conditions, "condition"),
+    cut > 0 && `${counted(cut, "input")} not drawn`,
+  ].filter(Boolean);
+  const isPlainSource = mode === "execute" && inputs.length + details.length === 0;
+  return isPlainSource ? [] : [outcome(mode), ...details];
 }

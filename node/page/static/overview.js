@@ -1,7 +1,8 @@
-// The first page: whether the node is well, what waits, what has left, what was refused, and the organization's data sets.
+// The first page: whether the node is healthy, what waits, what has left, what was refused, and the organization's data sets.
 
-import { el, facts, folded, grouped, list, quoted, table, time } from "./dom.js";
-import { made, row, subject } from "./sentence.js";
+import { command } from "./commands.js";
+import { codeName, el, facts, folded, grouped, list, table, time } from "./dom.js";
+import { counted, made, row, subject } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
 import { waitingFor } from "./waiting.js";
@@ -16,12 +17,11 @@ const HOW = {
   effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
 };
 
-const counted = (count, one, many = `${one}s`) => `${count.toLocaleString()} ${count === 1 ? one : many}`;
 const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
 
 export async function overview(key) {
   const [said, waits] = await Promise.all([get("/api/overview"), waitingFor(key)]);
-  const name = (asset) => el("bdi", { class: "asset" }, asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
+  const name = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const link = (asset) => el("a", { href: usesOf(asset) }, name(asset));
   const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request that your node does not know"), ` of ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
   return {
@@ -47,9 +47,9 @@ export async function overview(key) {
       section(
         "assets",
         "Your data sets",
-        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([each, count]) => [quoted(each), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
+        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([each, count]) => [codeName(each), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
         rows("assets", "Data sets", ["Data set", "Class", "Personal or classed columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
-        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last part if a data set has parts. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
+        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last partition if a data set has partitions. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
       ),
     ],
   };
@@ -69,14 +69,14 @@ function columns({ classed, guessed, columns: count }) {
   const byClass = grouped(Object.keys(classed), (name) => classed[name].join(", "));
   const lines = [...byClass, ...(guessed.length ? [["looks personal", guessed]] : [])];
   if (!lines.length) return el("span", { class: "quiet" }, count ? "none has a class" : "unknown: its record names no columns");
-  return lines.map(([kind, names]) => el("div", {}, row(names.map(quoted), NAMED_MAX), " ", badge("marked", kind)));
+  return lines.map(([kind, names]) => el("div", {}, row(names.map(codeName), NAMED_MAX), " ", badge("marked", kind)));
 }
 
 function health({ coalitions, audit_mode: patterns }) {
   const problems = [...new Set(coalitions.flatMap((each) => each.problems))];
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "well"), " It votes, and sees no problem with itself or a partner."),
-    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(quoted), NAMED_MAX), ".") : null,
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
+    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end"), " enforces them.") : null,
     el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its disk, keys and settings."),
   ];
 }

@@ -2,7 +2,7 @@
 // signed record of the version. The rows stay in the memory of this view.
 
 import { drafts, signingTime, why } from "./approve.js";
-import { el, list, quoted, table, time, visible } from "./dom.js";
+import { codeName, el, list, table, time, visible } from "./dom.js";
 import { labelled } from "./labelled.js";
 import { aboutVersion, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
 import { made, row, subject } from "./sentence.js";
@@ -35,7 +35,7 @@ export async function result(version, key, state, again) {
   const submit = (as, sign, words) => send("/api/records", as, sign, () => { state.said = words; drafts.delete(version); });
   const look = () => send("/api/looks", may[0], (person, at) => aboutVersion(person, shown, at, "looked"), (parts) => { state.parts = parts; return "part-0"; });
   const view = { said, shown, may, key, state, again, submit };
-  const outcome = state.busy === "/api/looks" ? "Your node reads the file. A large table takes a minute." : state.busy ? "Your answer is handed in." : state.said;
+  const outcome = state.busy === "/api/looks" ? "Your node reads the file. A large table takes a minute." : state.busy ? "Your answer is being submitted." : state.said;
   return {
     title: "Result",
     data: { ...said, state },
@@ -85,7 +85,7 @@ function answers(view, copy, number) {
   const as = copy.state === "waiting" && may.find((each) => each.classes.some((role) => copy.lacks.includes(role)));
   if (!as && !given.length) return null;
   const button = (answer, words, focus) => el("button", { id: `${answer}-${number}`, class: "answer", on: { click: () => { Object.assign(state, { answer, to: copy.to, said: "" }); again(focus); } } }, words);
-  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(quoted)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", "reason"))];
+  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(codeName)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", "reason"))];
   const title = `The copy for ${copy.named}`;
   return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy, as) : buttons()));
 }
@@ -95,8 +95,8 @@ function question({ shown, state, again, submit }, { to: member, named }, as) {
   const sign = (event) => {
     event.preventDefault();
     const reason = event.target.elements.reason?.value.trim();
-    if (approves) submit(as, (person, at) => aboutVersion(person, shown, at, "released_to", { member }, at + HOLDS_DAYS * 86_400), "Your approval was handed in.");
-    else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decline was handed in.");
+    if (approves) submit(as, (person, at) => aboutVersion(person, shown, at, "released_to", { member }, at + HOLDS_DAYS * 86_400), "Your approval was submitted.");
+    else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decline was submitted.");
   };
   // A second click right after the first was meant for the button that stood here before.
   const once = (event) => { if (event.detail > 1) event.preventDefault(); };

@@ -1,6 +1,6 @@
 // The names of requesters, data sets and roles, for people who are new to Comity.
 
-import { grouped, quoted } from "./dom.js";
+import { codeName, grouped } from "./dom.js";
 
 const KINDS = new Map([["agent", "The agent "], ["person", "The person "]]);
 const NAMED_MAX = 3;
@@ -8,6 +8,8 @@ const PREVIEW = "preview/";
 
 /** The asset that an extract is of; empty for any other asset. */
 export const sourceOf = (asset) => /^[^/]+\/_extracts\/(.+)$/s.exec(asset)?.[1] ?? "";
+
+export const counted = (count, one, many = `${one}s`) => `${count.toLocaleString()} ${count === 1 ? one : many}`;
 
 /** Things in a row: "a, b and c"; of more than `most` the first, and how many more there are. */
 export function row(items, most = Infinity) {
@@ -19,8 +21,8 @@ export function row(items, most = Infinity) {
 /** Who asks, approves or declines, by the SPIFFE id. The name of an automation tells people nothing. */
 export function subject(id, kind = "") {
   const [, home, name] = /^spiffe:\/\/([^/]+)\/(.+)$/s.exec(id) || [];
-  if (!name) return quoted(id);
-  return kind === "automation" ? `An automated pipeline of ${home}` : [KINDS.get(kind) || "", quoted(name), " of ", home];
+  if (!name) return codeName(id);
+  return kind === "automation" ? `An automated pipeline of ${home}` : [KINDS.get(kind) || "", codeName(name), " of ", home];
 }
 
 /**
@@ -33,9 +35,9 @@ export function made(assets, member, realm = "production") {
     const name = whole.startsWith(`${member}/`) ? whole.slice(member.length + 1) : whole;
     const items = groups.reduce((sum, each) => sum + each.items, 0);
     const part = groups[0].partitions[0];
-    return [sourceOf(asset) ? "an extract of " : "", quoted(name), items > 1 ? ` (${items} parts)` : part ? [" (part ", quoted(part), ")"] : ""];
+    return [sourceOf(asset) ? "an extract of " : "", codeName(name), items > 1 ? ` (${items} partitions)` : part ? [" (partition ", codeName(part), ")"] : ""];
   });
-  return [row(named, NAMED_MAX), realm.startsWith(PREVIEW) ? [" as a preview (", quoted(realm.slice(PREVIEW.length)), ")"] : ""];
+  return [row(named, NAMED_MAX), realm.startsWith(PREVIEW) ? [" as a preview (", codeName(realm.slice(PREVIEW.length)), ")"] : ""];
 }
 
 /** The roles whose approval is missing. Needs are those of the last vote, and an approval can be newer. */
@@ -50,6 +52,6 @@ export function sentence({ requester, requester_kind, member, assets, purpose, r
     requester ? [subject(requester, requester_kind), requester.startsWith(`spiffe://${member}/`) ? "" : `, for ${member},`] : member,
     open ? " wants to make " : " wanted to make ",
     made(assets, member, realm),
-    purpose ? [" for the purpose ", quoted(purpose), "."] : ".",
+    purpose ? [" for the purpose ", codeName(purpose), "."] : ".",
   ];
 }

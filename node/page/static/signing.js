@@ -1,21 +1,21 @@
 // Putting one's name to a held run that somebody has clicked: a launch ticket for that run, signed by a person's own key.
 
-import { el, facts, list, quoted } from "./dom.js";
+import { codeName, el, facts, list } from "./dom.js";
 import { hex, ticket, toBase64 } from "./records.js";
 import { row, subject } from "./sentence.js";
 import { get, post } from "./server.js";
 
 const VALID_S = 7 * 24 * 3600; // as `comity launch --minutes`: a run is held for a week
 
-/** The section on a request whose run waits for somebody's name; nothing if it does not. */
+/** The section on a request whose run waits for a signature; nothing if it does not. */
 export function naming(shown, { signing }, key, state, again) {
   const said = state.signed ? el("p", { class: state.failed ? "failed" : "done", role: "status", id: "named", tabindex: "-1" }, state.signed) : null;
   // Once the run has a name, nothing more is asked, and the answer stays.
-  if (!signing) return said && el("section", { class: "card yours", "aria-label": "Your name" }, said);
+  if (!signing) return said && el("section", { class: "card yours", "aria-label": "Your signature" }, said);
   return el(
     "section",
     { class: "card yours", "aria-labelledby": "naming" },
-    el("h2", { id: "naming" }, "This run waits for somebody's name"),
+    el("h2", { id: "naming" }, "This run waits for a signature"),
     el("p", {}, "Somebody started it without a key, for example with a click in Dagster. The rules want to know who asks for it."),
     said,
     signer(shown, signing, key, state, again),
@@ -40,9 +40,9 @@ function signer(shown, signing, key, state, again) {
       const at = (await get("/api/people")).now;
       const made = await ticket(person, signing, at, at + VALID_S);
       await post("/api/records", { record: toBase64(made.bytes) });
-      Object.assign(state, { signed: "The run has your name now. It is asked for again, under your credential.", failed: false });
+      Object.assign(state, { signed: "You have signed the run. It is asked for again, under your credential.", failed: false });
     } catch (error) {
-      Object.assign(state, { signed: `Not handed in: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
+      Object.assign(state, { signed: `Not submitted: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
     }
     state.signs = false;
     again("named");
@@ -52,8 +52,8 @@ function signer(shown, signing, key, state, again) {
     "form",
     { on: { submit: sign } },
     el("p", {}, "You sign that you want this run", may.length > 1 ? "" : [", as ", subject(may[0].subject)], ". You answer for it like for a run that you launch yourself."),
-    facts(["run", quoted(signing.run)], ["job", quoted(signing.job)], ["may make", row(signing.assets.map(quoted))], signing.purpose && ["for the purpose", quoted(signing.purpose)]),
+    facts(["run", codeName(signing.run)], ["job", codeName(signing.job)], ["may make", row(signing.assets.map(codeName))], signing.purpose && ["for the purpose", codeName(signing.purpose)]),
     choice,
-    el("p", { class: "actions" }, el("button", { id: "name-run", class: "primary" }, "Put my name to this run")),
+    el("p", { class: "actions" }, el("button", { id: "name-run", class: "primary" }, "Sign this run")),
   );
 }

@@ -1,6 +1,6 @@
 // The uses of a data set, the copies that partners got, and the data sets that were made from it.
 
-import { el, grouped, list, quoted, time } from "./dom.js";
+import { codeName, el, grouped, list, time } from "./dom.js";
 import { row, subject } from "./sentence.js";
 import { get } from "./server.js";
 
@@ -13,14 +13,14 @@ export const usesOf = (name, days = PERIODS[0][0]) => `#/uses/${days}/${encodeUR
 export async function uses(rest) {
   const [, days, name] = /^(\d{1,5})\/(.*)$/s.exec(rest) || [null, "0", rest];
   const said = await get("/api/uses", { name, days });
-  const own = (asset) => quoted(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
+  const own = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const periods = PERIODS.map(([count, words]) => [count === Number(days) ? el("strong", {}, words) : el("a", { href: usesOf(name, count), id: `days-${count}` }, words), " "]);
   const more = (count) => (count ? el("p", {}, `${count} more are not listed.`) : null);
   return {
     title: "Uses",
     data: said,
     content: [
-      el("h1", { id: "title", tabindex: "-1" }, "Uses of ", own(said.asset), said.partition ? [" (part ", quoted(said.partition), ")"] : null),
+      el("h1", { id: "title", tabindex: "-1" }, "Uses of ", own(said.asset), said.partition ? [" (partition ", codeName(said.partition), ")"] : null),
       el("p", { class: "actions" }, "Show ", periods),
       said.uses.length ? null : el("p", { class: "lead" }, "Your node knows no use in this time."),
       list(said.uses.map((each) => used(each, own)), { id: "uses" }),
@@ -28,8 +28,8 @@ export async function uses(rest) {
       said.copies.length ? el("h2", {}, "Copies for partners") : null,
       list([...grouped(said.copies, (each) => each.to)].map(copied), { id: "copies" }),
       more(said.copies_more),
-      said.looks.length ? el("h2", {}, "Looks at its rows") : null,
-      list(said.looks.map((each) => [subject(each.who), ` looked at version ${each.generation}`, each.partition ? [" of the part ", quoted(each.partition)] : null, ", ", time(each.at)]), { id: "looks" }),
+      said.looks.length ? el("h2", {}, "People who viewed its rows") : null,
+      list(said.looks.map((each) => [subject(each.who), ` looked at version ${each.generation}`, each.partition ? [" of the partition ", codeName(each.partition)] : null, ", ", time(each.at)]), { id: "looks" }),
       more(said.looks_more),
       said.made.length ? el("h2", {}, "Made from it") : null,
       list(said.made.map((each) => [own(each.asset), each.member === said.member ? null : ` of ${each.member}`, `, last `, time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: "made" }),
@@ -45,7 +45,7 @@ function used(each, own) {
   const without = each.without_result ? `, ${each.without_result === each.steps ? "" : `${each.without_result} times `}without a result that your node knows` : "";
   return [
     el("a", { href: `#/why/${each.intent}`, id: `u-${each.intent.slice(0, 16)}-${each.asset}` }, each.who ? subject(each.who, each.kind) : `Somebody of ${each.member}`),
-    each.purpose ? [", for the purpose ", quoted(each.purpose)] : null,
+    each.purpose ? [", for the purpose ", codeName(each.purpose)] : null,
     ", to make ",
     own(each.asset),
     `: ${times}${without}, last `,
@@ -56,7 +56,7 @@ function used(each, own) {
 /** A partner, and its copies, the newest first. */
 function copied([member, copies]) {
   const [last] = copies;
-  const part = last.partition ? [" of the part ", quoted(last.partition)] : null;
+  const part = last.partition ? [" of the partition ", codeName(last.partition)] : null;
   const count = copies.length === 1 ? "a copy of" : `${copies.length} copies, the last of`;
   return [`${member === "*" ? "Every organization" : member} got ${count} version ${last.generation}`, part, ", ", time(last.at), last.approved_by.length ? [", approved by ", row(last.approved_by.map((each) => subject(each)))] : null];
 }

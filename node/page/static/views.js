@@ -3,7 +3,7 @@
 import { approvalRow } from "./approve.js";
 import { chart } from "./chart.js";
 import { command } from "./commands.js";
-import { el, facts, folded, id, list, quoted, time } from "./dom.js";
+import { codeName, el, facts, folded, id, list, time } from "./dom.js";
 import { made, sentence } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
@@ -62,8 +62,8 @@ export async function why(name, state, ask) {
     content: [
       heading("Why"),
       asked,
-      said.what === "run" ? el("p", { class: "lead" }, "Run ", quoted(said.name)) : null,
-      said.what === "asset" ? el("p", { class: "lead" }, "Data set ", quoted(said.name), said.partition ? [", part ", quoted(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the newest that your node knows.` : ". Your node knows no version of it.") : null,
+      said.what === "run" ? el("p", { class: "lead" }, "Run ", codeName(said.name)) : null,
+      said.what === "asset" ? el("p", { class: "lead" }, "Data set ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the newest that your node knows.` : ". Your node knows no version of it.") : null,
       el(
         "p",
         { class: "actions" },
@@ -74,7 +74,7 @@ export async function why(name, state, ask) {
       said.wrong ? wrong(said.wrong, "asked") : null,
       said.unasked.map((each, i) => unaskedCard(each, said, i)),
       said.intents.map((each, i) => toldCard(each, said, i)),
-      said.intents_more ? el("p", {}, `${said.intents_more} older intents are not shown.`) : null,
+      said.intents_more ? el("p", {}, `${said.intents_more} older requests are not shown.`) : null,
     ],
   };
 }
@@ -92,7 +92,7 @@ function unaskedCard(row, said, i) {
     folded(
       `unasked-${i}`,
       "Details",
-      facts(["run", quoted(row.run), ", step ", quoted(row.step)], ["held since", time(row.at)]),
+      facts(["run", codeName(row.run), ", step ", codeName(row.step)], ["held since", time(row.at)]),
       row.causes.map((each, j) => term(each, said.codes, ["node", "cause"], "because", `a-${i}-c${j}`)),
     ),
   );
@@ -109,8 +109,8 @@ function toldCard(each, said, i) {
     asked.open ? rules(asked) : null,
     because(asked),
     asked.approvals.length ? [el("h3", {}, "Approvals"), list(asked.approvals.map((row) => approvalRow(row)))] : null,
-    each.work.length ? [el("h3", {}, "What came of it"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
-    list((each.written ?? []).filter((row) => row.seen).map((row) => [el("bdi", {}, row.asset), ": ", row.seen])),
+    each.work.length ? [el("h3", {}, "Results"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
+    list((each.written ?? []).filter((row) => row.seen).map((row) => [codeName(row.asset), ": ", row.seen])),
     el("p", { class: "actions" }, el("a", { class: "button", href: `#/intent/${asked.intent}`, id: `i-${asked.intent.slice(0, 16)}` }, "Read the request")),
     folded(
       `told-${i}`,
@@ -121,10 +121,10 @@ function toldCard(each, said, i) {
       facts(
         ["makes", slots(asked.assets)],
         ["environment", asked.realm],
-        ["run", quoted(asked.run), asked.step ? [", step ", quoted(asked.step)] : null],
+        ["run", codeName(asked.run), asked.step ? [", step ", codeName(asked.step)] : null],
         ["asked", time(asked.at)],
         each.codes > 1 && ["with the code", id(asked.body.code.digest), each.code_before ? ["; the code was changed in between, before it was ", id(each.code_before)] : null],
-        ["intent", id(asked.intent)],
+        ["request", id(asked.intent)],
       ),
     ),
   );
@@ -134,10 +134,10 @@ function toldCard(each, said, i) {
 const marks = (rows) => list(rows.map((each) => [badge("marked"), " ", each.message]));
 
 function work(row, said, key) {
-  const at = row.partition ? [" partition ", quoted(row.partition), row.last ? [" to ", quoted(row.last)] : null] : null;
+  const at = row.partition ? [" partition ", codeName(row.partition), row.last ? [" to ", codeName(row.last)] : null] : null;
   const what = row.kind === "start" ? `started, attempt ${row.attempt}: ` : `${words(row.state).toLowerCase()}: `;
   const discarded = row.discarded.map((each, i) => term(each, said.codes, ["bridge", "cause", "node"], "discarded, because", `${key}-${i}`));
-  return [what, el("bdi", {}, row.asset), at, ", ", time(row.at), discarded, marks(row.marks), row.wrong ? wrong(row.wrong, key) : null];
+  return [what, codeName(row.asset), at, ", ", time(row.at), discarded, marks(row.marks), row.wrong ? wrong(row.wrong, key) : null];
 }
 
 function decision(made, said, i, open) {
@@ -152,11 +152,11 @@ function decision(made, said, i, open) {
         {},
         badge(output.mode),
         " ",
-        el("bdi", { class: "asset" }, output.asset),
-        output.partition ? [" partition ", quoted(output.partition)] : null,
+        codeName(output.asset),
+        output.partition ? [" partition ", codeName(output.partition)] : null,
         ": ",
         output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : "all columns but those of a withheld class",
-        output.obligations.map((each, j) => term(each, said.codes, ["obligation"], "under the obligation", `o-${i}-${j}-${output.asset}`)),
+        output.obligations.map((each, j) => term(each, said.codes, ["obligation"], "on the condition", `o-${i}-${j}-${output.asset}`)),
       ),
     ),
     el("h3", {}, "Vote by vote"),
@@ -171,7 +171,7 @@ function ballot(each, said, key, open) {
     el("p", {}, el("strong", {}, each.member), " ", each.classes.map((group) => [badge(group.mode), " "])),
     each.classes.map((group, i) => terms(group.causes, group.needs, said.codes, `${key}-${i}`, open)),
     each.classes.every((group) => !group.causes.length && !group.needs.length)
-      ? el("p", { class: "quiet" }, "nothing against it")
+      ? el("p", { class: "quiet" }, "no objection")
       : null,
   );
 }
@@ -196,10 +196,10 @@ export async function people() {
         "p",
         { class: "lead" },
         `${said.reachable} of ${said.members.length} organizations of `,
-        quoted(said.coalition_name),
+        codeName(said.coalition_name),
         ` are online. A decision needs ${said.quorum} of them. `,
         !said.members.some((member) => member.self)
-          ? el("strong", {}, `${said.member} is no member any more. Its node shows what it has, and takes part in no decision.`)
+          ? el("strong", {}, `${said.member} is no longer a member. Its node shows what it has, and takes part in no decision.`)
           : said.undecidable
             ? el("strong", {}, `Problem: ${said.undecidable}.`)
             : said.quorum_reachable
@@ -207,7 +207,7 @@ export async function people() {
               : el("strong", {}, said.reachable < said.quorum ? "Nothing can be decided now. It goes on by itself when enough organizations are back." : "Nothing can be decided now, because not all votes count."),
       ),
       said.meeting.map((sentence) => el("p", {}, `Connections: ${sentence}.`)),
-      said.coalitions_out.map((each) => el("p", { class: "problem" }, "Your node takes no part in the coalition ", quoted(each.name), ` now: ${each.problem}.`)),
+      said.coalitions_out.map((each) => el("p", { class: "problem" }, "Your node takes no part in the coalition ", codeName(each.name), ` now: ${each.problem}.`)),
       said.members.map((member) =>
         el(
           "article",
@@ -228,8 +228,8 @@ export async function people() {
       folded(
         "nodes",
         "Technical details",
-        list(said.members.flatMap((member) => member.nodes.map((node) => [quoted(node.node), node.connected ? ", connected" : ", gone", " since ", time(node.since)]))),
-        facts(["this node", quoted(said.node)], ["configuration version", said.epoch], ["running since", time(said.started)]),
+        list(said.members.flatMap((member) => member.nodes.map((node) => [codeName(node.node), node.connected ? ", connected" : ", disconnected", " since ", time(node.since)]))),
+        facts(["this node", codeName(said.node)], ["configuration version", said.epoch], ["running since", time(said.started)]),
       ),
     ],
   };

@@ -1,6 +1,6 @@
 // The requests and results that wait, in all coalitions of the node.
 
-import { el, facts, folded, quoted, time } from "./dom.js";
+import { codeName, el, facts, folded, time } from "./dom.js";
 import { proposalCard } from "./proposals.js";
 import { made, roles, row as inRow, sentence } from "./sentence.js";
 import { get } from "./server.js";
@@ -48,11 +48,11 @@ export async function waiting(key) {
 
 function wrongCard(told) {
   const key = told.actuation.slice(0, 16);
-  const at = told.partition ? [" partition ", quoted(told.partition)] : null;
+  const at = told.partition ? [" partition ", codeName(told.partition)] : null;
   return el(
     "article",
     { class: "card", "aria-labelledby": `x-${key}` },
-    el("h3", { id: `x-${key}` }, el("a", { href: `#/why/${told.actuation}`, id: `wrong-${key}` }, el("bdi", { class: "asset" }, told.asset), at)),
+    el("h3", { id: `x-${key}` }, el("a", { href: `#/why/${told.actuation}`, id: `wrong-${key}` }, codeName(told.asset), at)),
     wrong(told, key),
   );
 }
@@ -66,14 +66,14 @@ function waitingCard(row, said) {
     "article",
     { class: "card", "aria-labelledby": `w-${key}` },
     el("h2", { id: `w-${key}`, class: "sentence" }, told),
-    el("p", { class: "who" }, "Waits since ", time(row.at), row.coalition ? [" in the coalition ", quoted(row.coalition)] : null),
-    row.reads?.length ? el("p", {}, "It reads ", inRow(row.reads.map(quoted)), " data.") : null,
+    el("p", { class: "who" }, "Waits since ", time(row.at), row.coalition ? [" in the coalition ", codeName(row.coalition)] : null),
+    row.reads?.length ? el("p", {}, "It reads ", inRow(row.reads.map(codeName)), " data.") : null,
     row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, it reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
     row.may || row.version ? null : stands(row),
     because(row),
     rules(row),
     row.reviews ? el("p", {}, "You can review its code, in a checkout of your own.") : null,
-    row.signs ? el("p", {}, "You can put your name to this run.") : null,
+    row.signs ? el("p", {}, "You can sign this run.") : null,
     el(
       "p",
       { class: "actions" },
@@ -84,7 +84,7 @@ function waitingCard(row, said) {
     row.elsewhere ? null : folded(
       key,
       "Details",
-      facts(["makes", slots(row.assets)], ["run", quoted(row.run), ", step ", quoted(row.step)], row.job && ["job", quoted(row.job)]),
+      facts(["makes", slots(row.assets)], ["run", codeName(row.run), ", step ", codeName(row.step)], row.job && ["job", codeName(row.job)]),
       terms(row.causes, row.needs, said.codes, key),
       silent.length ? el("p", {}, `no answer from ${silent.map(([name]) => name).join(", ")}`) : null,
       row.goes_on_by_itself ? el("p", { class: "deed" }, "It goes on by itself.") : null,

@@ -1,6 +1,6 @@
 // Causes, needs and votes in words: the code, the sentence, what the code means, and what to do.
 
-import { el, folded, id, list, quoted } from "./dom.js";
+import { codeName, el, folded, id, list, quoted } from "./dom.js";
 import { command } from "./commands.js";
 import { roles, subject } from "./sentence.js";
 
@@ -14,6 +14,7 @@ const PLAIN = new Map([
   ["deferred", "waits"],
   ["execute", "allowed"],
   ["held", "waits"],
+  ["marked", "tainted"],
   ["permitted", "allowed"],
   ["refuse", "refused"],
   ["restrict", "allowed in part"],
@@ -30,14 +31,14 @@ const STANDINGS = new Map([
   ["seen", "Your node knows no decision yet."],
   ["stopped", "The organizations have allowed it, but it cannot begin: the rules have changed, or an approval or another record that it relied on no longer counts."],
   ["unasked", "Something is missing, so nobody can be asked yet."],
-  ["withdrawn", "The organization that asked has taken the request back."],
+  ["withdrawn", "The organization that asked has withdrawn the request."],
 ]);
 
 /** Where a request stands, in a word and a sentence. */
 export function stands(said) {
   if (said.replaced_by) {
     const newer = el("a", { href: `#/intent/${said.replaced_by}`, id: `newer-${said.intent.slice(0, 16)}` }, id(said.replaced_by));
-    return el("p", { class: "who" }, badge("away", "replaced"), " The same run has asked anew. The request that counts now is ", newer, ".");
+    return el("p", { class: "who" }, badge("away", "replaced"), " The same run has asked again. The request that counts now is ", newer, ".");
   }
   if (said.outdated && !said.stopped) {
     const state = said.standing === "permitted" ? "The organizations allowed it, and your node knows of no work under it." : STANDINGS.get(said.standing) || "";
@@ -57,8 +58,8 @@ export function because(asked) {
   const over = ["refused", "unasked"].includes(standing) || inPart(asked);
   const told = causes.filter((each) => over || each.code === "approval_declined");
   const missing = over ? [] : needs.filter((each) => each.code !== "approval");
-  const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", quoted(role)]);
-  const said = (each) => each.code === "approval_declined" ? declined(each.parameters) : each.message || (each.rule ? ["the rule ", quoted(each.rule), " says ", quoted(each.code)] : quoted(each.code));
+  const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", codeName(role)]);
+  const said = (each) => each.code === "approval_declined" ? declined(each.parameters) : each.message || (each.rule ? ["the rule ", codeName(each.rule), " says ", codeName(each.code)] : codeName(each.code));
   return list([...told.map(said), ...approvals, ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", each.code === "code_review" ? review(said(each)) : said(each)])], { class: "because" });
 }
 
@@ -109,7 +110,7 @@ export function term(said, codes, families, begins, key, open = true) {
       "summary",
       { id: `term-${key}-summary` },
       el("span", { class: "begins" }, begins, " "),
-      said.rule ? ["the rule ", quoted(said.rule), " says "] : null,
+      said.rule ? ["the rule ", codeName(said.rule), " says "] : null,
       said.message ? [el("bdi", {}, sentence), " "] : null,
       el("code", { class: "code" }, said.message ? said.code : sentence),
     ),
@@ -126,7 +127,7 @@ function plain(said) {
 export function terms(causes, needs, codes, key, open = true) {
   return [
     // A rule that restricts is no reason why something waits.
-    causes.map((each, i) => term(each, codes, ["cause", "node"], open && each.mode === "restrict" ? "moreover restricted:" : "because", `${key}-c${i}`, open)),
+    causes.map((each, i) => term(each, codes, ["cause", "node"], open && each.mode === "restrict" ? "also restricted:" : "because", `${key}-c${i}`, open)),
     needs.map((each, i) => [
       term(each, codes, ["need", "node"], open ? "needs" : "needed", `${key}-n${i}`, open),
       open && each.deed && !each.deed.startsWith("comity ") ? el("p", { class: "deed" }, each.deed) : null,
@@ -154,7 +155,7 @@ export function wrong(told, key) {
 const FORESEEN = {
   execute: "would be permitted",
   restrict: "would be permitted in part",
-  confirm: "would wait for a person's word",
+  confirm: "would wait for a person's confirmation",
   defer: "would be deferred",
   refuse: "would be refused",
 };
@@ -198,7 +199,7 @@ export function slots(rows) {
     const listed = keys.join(", ") + (more > 0 ? `, and ${more} more` : "");
     const numbers = [...new Set(row.generations)].sort((a, b) => a - b);
     const made = numbers.length ? `, version${numbers.length > 1 ? "s" : ""} ${numbers.join(", ")}` : "";
-    return [i ? ", " : "", el("bdi", { class: "asset" }, row.asset), listed ? ` (${listed})` : "", made];
+    return [i ? ", " : "", codeName(row.asset), listed ? ` (${listed})` : "", made];
   });
 }
 
@@ -206,7 +207,7 @@ export function slots(rows) {
 export function versions(rows, more) {
   const listed = rows.map((row, i) => [
     i ? "; " : "",
-    row.asset ? [el("bdi", { class: "asset" }, row.asset), row.partition ? [" partition ", quoted(row.partition)] : "", `, version ${row.generation}`] : id(row.actuation),
+    row.asset ? [codeName(row.asset), row.partition ? [" partition ", codeName(row.partition)] : "", `, version ${row.generation}`] : id(row.actuation),
   ]);
   return [listed, more ? `; and ${more} more` : ""];
 }

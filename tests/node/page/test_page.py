@@ -79,7 +79,7 @@ async def test_an_officer_approves_in_the_browser(place: Path, at: Browsers) -> 
             assert digest == shown["header"]["body"]["digest"]
             await screen.do(approve)
             said = await screen.do(text_of("#outcome"))
-            assert said == f"Your approval was handed in, and told to {NORTH}."
+            assert said == f"Your approval was submitted, and sent to {NORTH}."
             await screen.do(lambda page: page.locator("li .badge", has_text="valid").wait_for())
             assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
             row = (await houses[NORTH].ask(lambda client: client.intent(asked.intent), "reader"))[
@@ -127,7 +127,7 @@ async def test_everything_is_done_by_the_keyboard(place: Path, at: Browsers) -> 
         page.keyboard.press("Enter")
         page.locator("#sign:focus").wait_for()
         page.keyboard.press("Enter")
-        page.locator("#outcome", has_text="handed in").wait_for()
+        page.locator("#outcome", has_text="submitted").wait_for()
         return passed
 
     with at.screen() as screen:
@@ -506,7 +506,7 @@ async def test_a_session_ends_and_says_so(place: Path, at: Browsers, monkeypatch
     with at.screen() as screen:
         async with pair(place) as houses:
             await enter(screen, houses[SOUTH])
-            await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())
+            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
             assert "comity page" in await screen.do(text_of("main"))
             assert await screen.do(lambda page: page.locator("nav").is_hidden())
 
@@ -521,7 +521,7 @@ async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) ->
     def sign(page: Page) -> str:
         end_at(page, "**/api/people")
         approve_in_vain(page)
-        page.locator("h1", has_text="No session").wait_for()
+        page.locator("h1", has_text="Signed out").wait_for()
         return page.locator("#status").inner_text()
 
     def approve_in_vain(page: Page) -> None:
@@ -535,12 +535,12 @@ async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) ->
             await screen.do(lambda page: go(page, "Decided"))
             await screen.do(lambda page: end_at(page, "**/api/waiting*"))
             asked = await ask_for_pooled(houses[NORTH])
-            await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())
+            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
             await screen.do(lambda page: page.unroute_all())
             await enter(screen, south)
             await officer(screen, south, place)
             await screen.do(lambda page: look_at(page, asked.intent))
-            assert "Not handed in" in await screen.do(sign)
+            assert "Not submitted" in await screen.do(sign)
             # The browser itself notes each answer of 401.
             assert [each for each in screen.errors if "status of 401" not in each] == []
 
@@ -601,6 +601,6 @@ async def test_the_end_of_a_session_leaves_a_newer_one(
             await screen.do(lambda page: page.locator("main", has_text="1 step").wait_for())
             await screen.do(lambda page: go(page, "Your key"))
             await screen.at(second, lambda page: page.locator("#leave").click())
-            await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())
+            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
             await screen.at(second, lambda page: come_in(page, links[2]))
             await screen.do(lambda page: page.locator("h1", has_text="Your key").wait_for())

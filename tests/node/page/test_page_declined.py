@@ -55,7 +55,7 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
             assert f"that you do not approve that {NORTH} makes" in question
             assert f"no {HOSTILE}" in question
             outcome = await screen.do(lambda page: page.locator("#outcome").inner_text())
-            assert outcome == f"Your decline was handed in, and told to {NORTH}."
+            assert outcome == f"Your decline was submitted, and sent to {NORTH}."
             assert HOSTILE in await screen.do(lambda page: page.locator("#declined").inner_text())
 
             # The request no longer waits for this person, who can still read it and approve.

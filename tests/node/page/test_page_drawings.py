@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,8 @@ from playwright.sync_api import Page, Route
 
 from api_calls import equip, make, released, step, submit
 from browser import Browsers
-from comity.node.client import InputForm, ReleaseForm
+from comity.node.client import InputForm, OutputForm, ReleaseForm
+from comity.node.client.engine_types import engine_type
 from comity.protocol.sidecar import decode_sidecar
 from houses import found, inhabited
 from page_visits import enter, go, pair, with_page
@@ -37,19 +40,28 @@ async def test_a_lineage_is_drawn_back_through_a_partner(place: Path, at: Browse
                 page.locator("#to-lineage").click()
                 page.locator("#drawing").wait_for()
                 boxes = page.locator(".box")
+                assert page.locator(".lane-name").all_text_contents() == [NORTH, SOUTH]
+                tops = [box.bounding_box()["y"] for box in boxes.all()]
+                assert tops[0] > page.locator(".lane").last.bounding_box()["y"] > tops[1]
+                assert page.locator(".step").all_inner_texts() == [
+                    "allowed",
+                    "allowed in part\nwithheld\ninst\nage\nmeal_cal\n1 condition",
+                ]
                 places = [each.bounding_box()["x"] for each in boxes.all()]
                 return boxes.all_inner_texts(), places, page.locator("#ancestors li").all_inner_texts()
 
             boxes, places, told = await screen.do(drawn)
             assert [each.split("\n")[:2] for each in boxes] == [
-                ["plain/a", SOUTH],
-                ["released", NORTH],
-                ["patients", NORTH],
+                ["plain/a", "version 1"],
+                ["released", "version 1"],
+                ["patients", "version 1"],
             ]
-            assert "allowed in part" in boxes[1]
             assert places == sorted(places, reverse=True)
-            assert told[0] == f"plain/a of {SOUTH} allowed, made from {NORTH}/released"
-            assert told[1] == f"released of {NORTH} allowed in part, made from patients"
+            assert told[0] == f"plain/a of {SOUTH}, version 1: allowed, made from {NORTH}/released"
+            assert told[1].splitlines()[:2] == [
+                f"released of {NORTH}, version 1: allowed in part, made from patients",
+                "Withheld: inst, age and meal_cal",
+            ]
 
             def partners(page: Page) -> str:
                 page.evaluate("name => { location.hash = `#/why/${name}` }", f"{NORTH}/released")
@@ -78,10 +90,46 @@ async def test_a_lineage_is_drawn_back_through_a_partner(place: Path, at: Browse
             assert screen.errors == []
 
 
+async def test_a_column_is_called_withheld_only_if_the_record_shows_it(place: Path, at: Browsers) -> None:
+    def arrow(page: Page, version: str) -> str:
+        page.evaluate("version => { location.hash = `#/lineage/${version}` }", version)
+        page.locator(f"#a-{version[:16]}").wait_for()
+        return page.inner_text(".step")
+
+    with at.screen() as screen:
+        async with pair(place) as houses:
+            north = houses[NORTH]
+            await enter(screen, north, "reader")
+            for words, media_type, columns in (
+                ("withheld", engine_type("duckdb", is_applied=True), ["time"]),
+                ("checked as absent", engine_type("duckdb", is_applied=False), ["time"]),
+                ("not allowed,\nbut not checked", "text/csv", []),
+            ):
+                output = OutputForm("released", columns=["age", "time"], media_type=media_type)
+                answer = await submit(
+                    north, step("released", run=words[:3], outputs=[output], purpose="survival_study")
+                )
+                answer = replace(answer, outputs=[replace(answer.outputs[0], columns=columns)])
+                version = decode_sidecar(b64decode(await make(north, answer, b"x", media_type))).actuation
+                assert f"\n{words}\nage\n" in await screen.do(partial(arrow, version=version.hex()))
+
+
 def many(count: int) -> dict[str, Any]:
     """A lineage in which each data set is made from the next two, and the last one from the first."""
     names = [f"{NORTH}/{HOSTILE if i == 1 else f'table_{i}'}" for i in range(count)]
-    told = {"member": NORTH, "versions": 1, "modes": ["execute"], "wrong": 0, "marked": 0}
+    told = {
+        "member": NORTH,
+        "versions": 1000,
+        "partitions": 1000,
+        "modes": {"execute": 997, "restrict": 3},
+        "wrong": 0,
+        "marked": 2,
+        "left_out": [
+            {"evidence": "unseen", "in_all": False, "columns": [HOSTILE, "email", "name"], "count": 30}
+        ],
+        "conditions": [HOSTILE],
+        "conditions_count": 1,
+    }
     assets = [
         told | {"asset": name, "actuation": f"{i:064x}", "inputs": names[i + 1 : i + 3] or names[:1]}
         for i, name in enumerate(names)
@@ -110,10 +158,13 @@ async def test_a_lineage_of_hundreds_is_drawn_in_part_and_listed(place: Path, at
                 page.route("**/api/lineage?*", answer)
                 page.evaluate("location.hash = '#/lineage/x'")
                 page.locator("#drawing").wait_for()
-                assert page.locator(".box").count() == 40
+                assert page.locator(".box").count() == 24
+                arrow = page.locator(".step").last.inner_text()
+                assert "in 3 of 1,000\nnot allowed,\nbut not checked\nin some versions" in arrow
+                assert arrow.endswith("and 27 more\n1 condition\n2 inputs not drawn")
                 assert page.locator("#ancestors li").count() == 500
                 said = page.locator("main").inner_text()
-                assert "The drawing has the 40 nearest data sets. The list has 460 more." in said
+                assert "The drawing has 24 of the nearest data sets. The list has 476 more." in said
                 assert "7 more distant data sets are not listed." in said
                 assert HOSTILE in said
                 assert page.locator("main img").count() == 0

@@ -404,7 +404,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
                 # The open page goes to the provider by itself, which answers with an error page.
                 await screen.do(lambda page: page.wait_for_url(re.compile(f"^{issuer}/auth")))
                 await screen.do(lambda page: page.goto(ORIGIN))
-                assert await screen.do(lambda page: page.locator("h1").inner_text()) == "No session"
+                assert await screen.do(lambda page: page.locator("h1").inner_text()) == "Signed out"
 
                 link = (await north.ask(lambda client: client.page_link(), "operator"))["link"]
                 await screen.do(lambda page: page.goto(link))

@@ -104,7 +104,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place: Path, a
             said = await screen.do(signed)
             for word in ("operator/clicks", "run-1", "study", f"{NORTH}/survival", f"{NORTH}/plain/report"):
                 assert word in said, word
-            assert "The run has your name now" in said
+            assert "You have signed the run" in said
 
             # Its queue is told, and asks again with the ticket: the run goes on under the person's credential.
             ready = await standing(north)

@@ -92,7 +92,7 @@ class Visit:
         press(page, "#approve")
         self.check(page, "#sign:focus")
         page.keyboard.press("Enter")
-        page.locator("#outcome:focus", has_text="handed in").wait_for()
+        page.locator("#outcome:focus", has_text="submitted").wait_for()
         self.follow(page, "nav [href='#/key']", "Your key")
         press(page, "[id^=take-]")
         page.locator("#outcome:focus", has_text="approval was withdrawn").wait_for()
@@ -102,7 +102,7 @@ class Visit:
         self.check(page, f"#state li:has-text('{SOUTH}: ')")
         assert "nothing can be decided now" in page.inner_text("#state")
         page.locator("#leave").press("Enter")
-        self.check(page, "#title:focus:has-text('No session')")
+        self.check(page, "#title:focus:has-text('Signed out')")
 
 
 async def test_all_views_work_on_a_phone_and_by_keyboard(

@@ -1,4 +1,4 @@
-"""The pictures of docs/approvals.md, taken of a running node: by this test, and for the page by `scripts/pictures`."""
+"""The pictures of README and docs/approvals.md, taken of a running node. `scripts/pictures` keeps them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,11 @@ from browser import Browsers, Screen
 from comity.node.client import InputForm, OutputForm
 from comity.node.client.forms import ColumnNoteForm
 from comity.node.client.governance_forms import ReleaseForm
+from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.sidecar import decode_sidecar
-from page_visits import approve, enter, four, go, look_at, officer, pooled
-from world import NORTH, SOUTH
+from houses import found, inhabited
+from page_visits import approve, enter, four, go, look_at, officer, pooled, with_page
+from world import INSTITUTE, NORTH, SOUTH, policy_body
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 PAGE = Path(__file__).resolve().parents[3] / "docs/approvals.md"
@@ -67,10 +69,14 @@ async def take(screen: Screen, album: Album, name: str, **size: Any) -> None:
         page.screenshot(path=file, full_page=True)
 
     await screen.do(taken)
+    shrink(file)
+
+
+def shrink(file: Path) -> None:
     with Image.open(file) as picture:
         few = picture.convert("RGB").quantize(COLOURS)
     few.save(file, optimize=True)
-    assert 5_000 < file.stat().st_size < BYTES_MAX, name
+    assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
 
 
 @pytest.mark.thorough("test_page.py and test_page_phone.py go through these views")
@@ -115,9 +121,6 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             read = InputForm(f"{NORTH}/released", sidecar=await released(houses[NORTH]))
             await equip(houses[SOUTH])
             await make(houses[SOUTH], await submit(houses[SOUTH], step("survival", inputs=[read])), b"s")
-            await screen.do(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))
-            await screen.do(lambda page: page.locator("#drawing").wait_for())
-            await take(screen, album, "page-lineage", **WIDE)
             await enter(screen, houses[NORTH])
             letters = OutputForm("plain/letters", columns=["name", "email", "text"], external_effect=True)
             await make(
@@ -135,3 +138,30 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             await take(screen, album, "page-refused", **WIDE)
             assert screen.errors == []
             assert shown_in_page() <= album.taken
+
+
+@pytest.mark.thorough("test_page_drawings.py goes through this view")
+async def test_the_picture_of_a_lineage(place: Path, at: Browsers, album: Album) -> None:
+    columns = {"name": "quasi_identifier", "email": "quasi_identifier", "time": "plain", "status": "plain"}
+    export = AssetRule(
+        "*/partner_export", "health", columns=tuple(ColumnClass(*column) for column in columns.items())
+    )
+    homes = found(place, (NORTH, INSTITUTE), policy=policy_body(assets=(*policy_body().assets, export)))
+    with_page(homes[INSTITUTE])
+    file = album.folder / "page-lineage.png"
+    with at.screen(color_scheme="light", device_scale_factor=2, **WIDE) as screen:
+        async with inhabited(homes) as houses:
+            clinic, institute = houses[NORTH], houses[INSTITUTE]
+            await equip(clinic)
+            await equip(institute)
+            await make(clinic, await submit(clinic, step("patients", purpose="survival_study")), b"p")
+            answer = await submit(clinic, step("partner_export", "patients", purpose="survival_study"))
+            read = InputForm(f"{NORTH}/partner_export", sidecar=await make(clinic, answer, b"e"))
+            await make(institute, await submit(institute, step("survival", inputs=[read])), b"s")
+            await enter(screen, institute)
+            await screen.do(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))
+            await screen.do(
+                lambda page: page.locator("#drawing svg", has_text="withheld").screenshot(path=file)
+            )
+            assert screen.errors == []
+    shrink(file)

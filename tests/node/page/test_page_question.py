@@ -44,7 +44,7 @@ async def test_one_answer_signs_once(place: Path, at: Browsers) -> None:
         for _ in range(5):
             page.keyboard.down("Enter")
         page.keyboard.up("Enter")
-        page.locator("#outcome", has_text="handed in").wait_for()
+        page.locator("#outcome", has_text="submitted").wait_for()
 
     with at.screen() as screen:
         async with pair(place) as houses:
@@ -128,9 +128,9 @@ async def test_who_went_on_before_the_answer_is_told_it(place: Path, at: Browser
             page.locator("#sign").click()
         go(page, "Decided")
         held[0].abort()
-        page.locator("#status", has_text="Not handed in").wait_for()
+        page.locator("#status", has_text="Not submitted").wait_for()
         go(page, "Connected")
-        page.locator("#status", has_text="Not handed in").wait_for(state="hidden")
+        page.locator("#status", has_text="Not submitted").wait_for(state="hidden")
 
     with at.screen() as screen:
         async with pair(place) as houses:

@@ -60,7 +60,7 @@ CASES: list[tuple[Any, str]] = [
     # The outputs: partitions, and more data sets than anybody reads in a sentence.
     (
         asked(assets=[made(f"{NORTH}/a", "2026"), made(f"{NORTH}/b/c", "x", "y")]),
-        f"{PIPELINE} wants to make a (part 2026) and b/c (2 parts){CARE}",
+        f"{PIPELINE} wants to make a (partition 2026) and b/c (2 partitions){CARE}",
     ),
     (
         asked(assets=[made(f"{NORTH}/{name}") for name in "abcde"]),
@@ -74,7 +74,7 @@ CASES: list[tuple[Any, str]] = [
     # The partitions of one data set are in several groups if they read other data.
     (
         asked(assets=[made(f"{NORTH}/a", "x"), made(f"{NORTH}/a", "y", "z")]),
-        f"{PIPELINE} wants to make a (3 parts){CARE}",
+        f"{PIPELINE} wants to make a (3 partitions){CARE}",
     ),
     # A preview, and a step of a held run for which nobody could be asked yet.
     (asked(realm="preview/trial"), f"{PIPELINE} wants to make pooled as a preview (trial){CARE}"),
