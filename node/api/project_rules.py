@@ -127,7 +127,8 @@ def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
         return _Edit(problem, f"Correct it, and run `{_command(cores[0])}`", cores[0].is_alone)
     if any(_is_same(source.policy, held.policy) for core in cores for held in core.policies):
         return None
-    for core in cores:
+    # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
+    for core in (core for core in cores if texts.changed_at <= core.holdings.epoch.body.started):
         earlier = (
             policy
             for epoch in core.holdings.epochs.values()

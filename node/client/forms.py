@@ -199,6 +199,8 @@ class PolicyTexts:
     """By path: the texts of that file and of the files that it names. Unreadable files are left out."""
     coalition: str = ""
     """`NAME` for `comity/NAME/policy.toml`; otherwise empty."""
+    changed_at: int = 0
+    """When one of the files was last changed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from comity.attestation.policy.satisfiability import Premises, certain_from, lik
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.column_classes import PLAIN, key_in_policy, keys_of
+from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
 from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Obligation
@@ -132,7 +132,10 @@ class Protections:
     def lost_in(self, other: Protections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
         names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
-        shown = [name for name in names if not other.hides(name)]
+        # A long list is cut, and the wildcards are mostly those of `comity init`.
+        shown = sorted(
+            (name for name in names if not other.hides(name)), key=lambda name: name.startswith(WILDCARD)
+        )
         if kept := [column_as_written(name) for name in shown if self.drops(name)]:
             yield f"drop {first_of(kept)}"
         else:
@@ -164,6 +167,9 @@ def _implies(term: Obligation, wanted: Obligation) -> bool:
         least, needed = parameters.get(name), wanted.parameters.get(name)
         if isinstance(least, int) and isinstance(needed, int):
             parameters[name] = min(least, needed)
+    if "distinct" not in wanted.parameters:
+        # So many persons have at least so many rows.
+        parameters.pop("distinct", None)
     return (term.code, parameters) == (wanted.code, wanted.parameters)
 
 
@@ -183,7 +189,7 @@ class Comparison:
         return self._only_in(self.after, self.before, asset)
 
     def added(self, asset: str) -> list[str]:
-        """As `gained`, and the replacements of columns that were hidden before."""
+        """As `gained`, and the changes between a mask and a drop."""
         before, after = (
             Protections.of(policy.rules, entry, asset, ()).obligations
             if (entry := entry_for(policy, asset))
@@ -191,7 +197,20 @@ class Comparison:
             for policy in (self.before, self.after)
         )
         new = (obligation_form(term).in_words() for term in after if term not in before)
-        return list(dict.fromkeys([*self.gained(asset), *new]))
+        masked = (
+            name
+            for term in before
+            if term.code == FIXED and term not in after
+            for name in columns_of(term.parameters)
+        )
+        entry = entry_for(self.after, asset)
+        dropped = (
+            f"drop {name}"
+            for name in masked
+            if entry
+            and Protections.of(self.after.rules, entry, asset, self.classes).drops(column_spelled(name))
+        )
+        return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
 
     def lost_by_name(self, asset: str, name: str) -> list[str]:
         """The protections that an asset loses under another name."""

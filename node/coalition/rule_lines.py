@@ -76,6 +76,7 @@ _VERBS: Final = {
 _TERMS_OF_RULE: Final = 8
 _OF_COMPILER: Final = ("never_satisfied", "comparison_constant", "name_unpublished", "columns_optional")
 """Warnings that would be about the generated conditions. The entry has its own warnings."""
+_HINTS: Final = {"persons_not_counted": 'add distinct = "COLUMN" to this line'}
 _TOO_LARGE: Final = {
     "rule_too_long": "too many earlier entries of its data class overlap this entry: give it another data class",
     **dict.fromkeys(
@@ -155,7 +156,13 @@ class Lines:
                 raise self.document.error(line.key, _TOO_LARGE.get(problem.code, problem.message))
             if problem.code not in _OF_COMPILER:
                 self.warnings.append(
-                    warning_at(self.document, line.key, problem.code, problem.message, problem.hint)
+                    warning_at(
+                        self.document,
+                        line.key,
+                        problem.code,
+                        problem.message,
+                        _HINTS.get(problem.code, problem.hint),
+                    )
                 )
 
     def add_rule(self, line: Line, entry: AssetRule, obliges: Sequence[str], more: str = "") -> None:

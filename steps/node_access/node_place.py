@@ -85,17 +85,18 @@ def project_policies(code: Path) -> list[PolicyTexts]:
 
 
 def _policy_texts(project: Path, policy: Path) -> PolicyTexts:
-    files: dict[str, str] = {}
+    files, times = dict[str, str](), [0]
 
     def read(path: Path) -> str:
         with contextlib.suppress(OSError, ValueError):
             if (project / path).is_file() and (project / path).stat().st_size <= TEXT_BYTES_MAX:
                 files[str(path)] = (project / path).read_bytes().decode()
+                times.append(int((project / path).stat().st_mtime))
         return files.get(str(path), "")
 
     for name in _files_named(read(policy)):
         read(policy.parent / name)
-    return PolicyTexts(str(policy), files, "".join(policy.parts[1:-1]))
+    return PolicyTexts(str(policy), files, "".join(policy.parts[1:-1]), max(times))
 
 
 @lru_cache(maxsize=8)

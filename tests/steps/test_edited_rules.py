@@ -1,5 +1,7 @@
 """Steps whose project has rules that are not in force, and outputs that nearly match a stricter entry."""
 
+import os
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -71,6 +73,10 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     FILE.write_text(POLICY)
     north.comity("policy", "publish", "--yes")
     edit(line='drop = ["days"]')
+    os.utime(FILE, (0, time.time() + 5))
+    with pytest.raises(comity.StepRefused, match="drop days"):
+        copy("patients", "partner_export", code_root=".")
+    os.utime(FILE, (0, 0))
     assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name", "days")
     assert "no longer in force" in caplog.text
 

@@ -171,7 +171,7 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
         ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
         ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
         ("personal =", "persnal =", "4.*did you mean personal"),
-        ('= "outgoing"', '= "internal"', "export loses: drop \\*email, patient_id.*--yes"),
+        ('= "outgoing"', '= "internal"', "export loses: drop patient_id, \\*email.*--yes"),
         ('"*/export"', '"*/exprot"', "export loses"),
         ('"*email", ', "", "loses: drop \\*email"),
         ('= "outgoing"', '= "outgoing"\npseudonymize = ["patient_id"]', "loses: drop patient_id"),
@@ -187,7 +187,7 @@ def test_a_mistake_publishes_nothing(north, old, new, words):
 
 
 def test_only_a_weaker_threshold_needs_a_yes(north):
-    for size, status in ((2, 0), (3, 0), (2, 2)):
+    for size, status in ((2, 0), (3, 0), ('3, distinct = "patient_id"', 0), (3, 2)):
         write(f'min_group = {{ by = "ward", size = {size} }}')
         north.says("policy", "publish", status=status)
 

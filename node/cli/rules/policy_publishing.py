@@ -207,9 +207,8 @@ def _confirm(at: Signer, doubts: Sequence[str], *, yes: bool) -> None:
     if not doubts:
         return
     if not yes and not at.can_ask:
-        raise ConfigError(
-            f"nothing was published. {'. '.join(doubts[:FORESEEN_MAX])}. If you mean that, add --yes"
-        )
+        sentences = (doubt if doubt.endswith(("?", ".")) else f"{doubt}." for doubt in doubts[:FORESEEN_MAX])
+        raise ConfigError(f"nothing was published. {' '.join(sentences)} If you mean that, add --yes")
     if not at.as_json:
         Console().print(*doubts)
     if not yes:

@@ -76,7 +76,7 @@ function health({ coalitions, audit_mode: patterns }) {
   const problems = [...new Set(coalitions.flatMap((each) => each.problems))];
   return [
     problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
-    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end"), " enforces them.") : null,
+    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end ASSET"), " enforces them.") : null,
     el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its disk, keys and settings."),
   ];
 }
