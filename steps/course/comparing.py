@@ -138,7 +138,7 @@ class Comparison:
             raise unwritable("column_copied", text, column=copy.column, source=copy.source)
         require_apart(output, new, by_source=True)
         for copy in (copy for copy in (*self.copies, *new) if copy.asset == output.asset):
-            self._client.warn(f"{copy.in_words()} in {copy.asset}, so the same rules apply to it.")
+            self._client.warn(f"{copy.in_words()} in {copy.asset}, so it gets the same classes and masks.")
         return new
 
     def _counted(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
