@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -41,25 +41,34 @@ def _scripts(folder: Path) -> Iterator[Path]:
 def _tables_in(path: Path) -> Iterator[MadeTable]:
     try:
         source = path.read_bytes() if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX else b""
-        nodes = ast.walk(ast.parse(source if b"comity" in source else b""))
+        nodes = list(ast.walk(ast.parse(source if b"comity" in source else b"")))
     except (OSError, SyntaxError, ValueError, RecursionError):
         return
+    assignments = (node for node in nodes if isinstance(node, ast.Assign))
+    values = {
+        name.id: node.value for node in assignments for name in node.targets if isinstance(name, ast.Name)
+    }
     for block in (node for node in nodes if isinstance(node, ast.With)):
         texts = {text for statement in block.body for node in ast.walk(statement) if (text := _text(node))}
         mentioned = tuple(sorted(text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text))
         for item in block.items:
             match item.context_expr:
                 case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
-                    named = {each.arg: _assets(each.value) for each in keywords}
+                    named = {each.arg: _assets(each.value, values) for each in keywords}
                     for asset in named.get("outputs", ()):
                         yield MadeTable(asset, mentioned=mentioned, parents=named.get("inputs", ()))
                 case _:
                     pass
 
 
-def _assets(listed: ast.expr) -> tuple[str, ...]:
-    """The names in a list of strings and of calls such as `Asset("patients")`."""
-    entries = listed.elts if isinstance(listed, ast.List | ast.Tuple) else []
+def _assets(listed: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
+    """The names in a list of strings and of calls such as `Asset("patients")`, or of variables with such `values`."""
+
+    def value_of(node: ast.expr) -> ast.expr:
+        return values.get(node.id, node) if isinstance(node, ast.Name) else node
+
+    listed = value_of(listed)
+    entries = map(value_of, listed.elts if isinstance(listed, ast.List | ast.Tuple) else [])
     firsts = (each.args[0] if isinstance(each, ast.Call) and each.args else each for each in entries)
     return tuple(filter(None, map(_text, firsts)))
 

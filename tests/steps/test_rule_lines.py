@@ -10,8 +10,10 @@ import pytest
 
 import comity
 import command_line
+from comity.node.cli.membership.inviting import Founding
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.scripted_tables import scripted_tables
 from comity.protocol.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
@@ -267,3 +269,13 @@ def test_the_commands_have_the_words_of_the_manual(north):
     assert "waives its consent right" in north.says("waive", "--asset", "elsewhere")
     assert north.comity("invalidate", "patients", "--check", "wrong")["counts"]
     assert "invalidated" in north.says("why", "patients")
+
+
+def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    founding = Founding.of("study", ["export"], "research", [], None)
+    assert founding.keep_files() is None
+    write()
+    assert read_policy(founding.keep_files()).policy.assets[0].pattern == "*/export"
+    Path("job.py").write_text('out = comity.Asset("export")\nwith comity.step(outputs=[out]):\n    pass')
+    assert [table.asset for table in scripted_tables(Path())] == ["export"]

@@ -7,7 +7,8 @@ from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, Signer, argument, number, option
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
+from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 app = new_app()
@@ -112,6 +113,10 @@ def invite(
     else:
         invite_founders(
             at, founding, member, minutes, expected_fingerprint(at, fingerprint, expect_key), automation
+        )
+    if founding is not None and (kept := founding.keep_files()) and not at.as_json:
+        Console().print(
+            f"To change its rules, edit {kept}, and run: comity policy publish --coalition {word(name)}"
         )
 
 

@@ -5,10 +5,11 @@ Spec: docs/spec/invitations.md section 4.
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Generator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -28,7 +29,7 @@ from comity.node.cli.terminal.output import print_json, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import when
 from comity.node.client.governance_forms import InvitationForm
-from comity.node.client.local_node import POLICY_FILE
+from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.client.problems import Refused
 from comity.node.clock import DAY_S
 from comity.node.coalition import founding as drafts
@@ -66,6 +67,8 @@ class Founding:
     name: str
     taxonomy: Taxonomy
     policies: Sequence[PolicySource]
+    files: dict[str, str]
+    """The texts of the rules, if Comity has proposed them."""
 
     @classmethod
     def of(
@@ -83,14 +86,29 @@ class Founding:
         patterns = dict.fromkeys(whole_pattern(each, member="*") for each in assets)
         with TemporaryDirectory() as made:
             folder = Path(made)
-            write_missing(folder, shared_files(patterns, purpose))
+            write_missing(folder, files := shared_files(patterns, purpose))
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
         drafts.digests_of(sources)
         drafts.require_readable(sources, [engine_id()])
         found = warnings_of(sources, classes, None) if policies else []
         warn([f"{each['file']}:{each['line']}: {each['message']}" for each in found], strict=False)
-        return cls(name, classes, sources)
+        if taxonomy is not None:
+            del files[TAXONOMY_FILE]
+        return cls(name, classes, sources, {} if policies else files)
+
+    def keep_files(self) -> Path | None:
+        """Write proposed rules into the current project, where `comity policy publish --coalition` reads them."""
+        folder = Path(RULES_FOLDER, self.name)
+        if not (self.files and re.fullmatch(r"\w[\w .-]*", self.name)):
+            return None
+        if folder.exists() or not folder.with_name(POLICY_FILE).is_file():
+            return None
+        # The coalition is founded, whether the project can be written or not.
+        with suppress(ConfigError):
+            write_missing(folder, self.files)
+            return folder / POLICY_FILE
+        return None
 
 
 @dataclass(frozen=True, slots=True)
