@@ -157,8 +157,10 @@ def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[st
         )
     if len(held.in_force) > 1 and _own_coalitions(hand):
         return [path], [
-            f"The partners would get {path}, which may be for your own coalition."
-            f" Keep theirs in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
+            (
+                f"The partners would get {path}, which may be for your own coalition."
+                f" Keep theirs in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
+            )
         ]
     return [path], []
 
