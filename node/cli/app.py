@@ -47,6 +47,7 @@ app = typer.Typer(
     help="Govern data pipelines under signed rules, alone or with partners.",
     epilog="Start with [cyan]comity init clinic.example[/cyan] in your project: see docs/quickstart.md.\n\n"
     "To join or found a coalition instead, start with [cyan]comity node init[/cyan].\n\n"
+    "[cyan]comity --help-all[/cyan] lists more commands.\n\n"
     "Every command has [cyan]--json[/cyan], and [cyan]--help[/cyan] with examples.",
     no_args_is_help=True,
     rich_markup_mode="rich",

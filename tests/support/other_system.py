@@ -53,7 +53,8 @@ def open_binary(path, flags, mode=0o777, *, real=os.open):
 
 
 def refuse_system_files(event, arguments):
-    if event == "open":
+    # The tests keep their files there.
+    if event == "open" and not str(arguments[0]).startswith("/dev/shm/"):  # noqa: S108
         assert not str(arguments[0]).startswith(("/proc/", "/sys/", "/dev/", "/etc/")), arguments[0]
 
 

@@ -91,8 +91,8 @@ def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
             shown = tuple(line for line in step.shown if not STATUS.fullmatch(line))
             Typed(step.who, step.command, shown).require_shown(said)
             screen.read(said)
-            if step.command.endswith(" --help"):
-                screen.read_group(step.command.removesuffix(" --help"), said)
+            if step.command.endswith((" --help", " --help-all")):
+                screen.read_group(step.command.rpartition(" ")[0], said)
             fingerprint = FINGERPRINT.search(said)
             if fingerprint is not None:
                 filled["FINGERPRINT"] = fingerprint[1]
