@@ -25,10 +25,10 @@ from comity.node.cli.operating import (
     page,
     worker,
 )
-from comity.node.cli.provenance import audit, lineage, usage, uses, verification, verify, withheld
+from comity.node.cli.provenance import audit, invalidate, lineage, usage, uses, verification, verify, withheld
 from comity.node.cli.rules import (
+    audit_mode,
     evidence,
-    observe,
     owner_policy,
     policy,
     record,
@@ -36,6 +36,7 @@ from comity.node.cli.rules import (
     release,
     taxonomy,
     transition,
+    waive,
 )
 from comity.node.cli.running import adopt, dev, launch, preview
 from comity.node.cli.running import exec as exec_command
@@ -94,18 +95,18 @@ for module in (
     audit,
     usage,
     verify,
-    observe,
+    audit_mode,
     page,
     uses,
     cause,
     why,
     withheld,
     worker,
+    waive,
+    invalidate,
 ):
     app.add_typer(module.app)
-app.add_typer(observe.app, name="observe")
-app.add_typer(transition.waiving)
-app.add_typer(verification.invalidating)
+app.add_typer(audit_mode.app, name="observe")
 
 
 def _print_all(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from dataclasses import asdict
-from inspect import unwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
     from comity.node.client.version_answers import VersionReport
 
 app = new_app("verification", "Confirm or invalidate a version of an asset, and list such reports.")
-invalidating = new_app()
 
 CHUNK_BYTES: Final = 1_048_576
 TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
@@ -111,23 +109,6 @@ def publish(
     show(asdict(said), at.as_json, say)
     if file is not None and failed:
         raise typer.Exit(NEGATIVE)
-
-
-@command(invalidating, "invalidate", "comity invalidate partner_export --check row_count_wrong")
-def invalidate(
-    at: Here,
-    name: VersionArgument,
-    check: Annotated[
-        list[str] | None, option("CODE", "The check that failed, as a code. May be repeated.")
-    ] = None,
-    partition: VersionPartitionOption = None,
-) -> None:
-    """Invalidate a version: no step may read it, and its writer's node rolls it back or quarantines it.
-
-    This counts if you are its writer, an owner, or an observer that a policy names. `comity verification` lists and
-    withdraws such reports.
-    """
-    unwrap(publish)(at, name, failed=True, check=check, partition=partition)
 
 
 def _say_others(version: str, found: TermForm, *, as_json: bool) -> None:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
+from comity.node.cli.rules.audit_mode import say_left_open
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
-from comity.node.cli.rules.observe import say_left_open
 from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE

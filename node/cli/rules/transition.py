@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from inspect import unwrap
 from typing import Annotated, Literal
 
 from comity.node.cli.rules.record import deliver
@@ -26,24 +25,6 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
 
 app = new_app("transition", "Waive an owner's consent right over data, or allow a lower trust tier.")
-waiving = new_app()
-
-
-@command(waiving, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
-def waive(
-    at: Signer,
-    asset: Annotated[str, option("PATTERN", "The outputs, with the member that writes them.")],
-    purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
-    days: DaysOption = 90,
-    strict: StrictOption = False,
-    out: OutOption = None,
-) -> None:
-    """Waive your consent right over outputs that are made from your data.
-
-    If all owners of an input waive their right, the classes of its columns end there, too. `comity transition` lists
-    and withdraws waivers.
-    """
-    unwrap(publish_transition)(at, asset, purpose=purpose, days=days, strict=strict, out=out)
 
 
 @command(

@@ -106,7 +106,8 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
 
     comity("audit", "--out", place / "report", "--home", home.path)
     said = comity("verify", place / "report", "--roots", home.roots, "--witness", witness.key(kind)).output
-    assert f"The witness {witness.name} has cosigned {size} records" in said
+    assert f"Witnessed by {witness.name}, whose key you have named" in said
+    assert f"{size}. Not witnessed, and so only its word: 0" in said
 
 
 async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, witness):

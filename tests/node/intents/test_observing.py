@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from rich.console import Console
 
-from comity.node.cli.rules.observe import say_report
+from comity.node.cli.rules.audit_mode import say_report
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.observed import EVERYTHING, Observed
@@ -274,7 +274,7 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
     autojump_clock.jump(10)
     for step in (released, form("pooled", "released"), form("menu", "released", "pooled")):
         seen.note(step)
-    for once in ("1 run", "restrict, 1 run", "these read it", "next:", "observe end", "earlier, held: "):
+    for once in ("1 run", "restrict, 1 run", "these read it", "next:", "audit-mode end", "earlier, held: "):
         assert printed("released").count(once) == 1
     for once in ("1 run", "refuse, 1 run", "also defer: ", "also restrict: "):
         assert printed("menu").count(once) == 1
