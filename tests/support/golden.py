@@ -76,8 +76,9 @@ def files() -> dict[str, str]:
 
 
 def _found(folder: Path) -> dict[str, Path]:
-    """The files in a folder that may be golden, by their names."""
-    return {path.relative_to(folder).as_posix(): path for path in folder.glob("*/*")}
+    """The files in a folder that may be golden, by their names. `report_vectors` writes the reports."""
+    paths = (path for path in folder.glob("*/*") if path.parent.name != "reports")
+    return {path.relative_to(folder).as_posix(): path for path in paths}
 
 
 def differences(folder: Path = FOLDER) -> list[str]:

@@ -22,7 +22,7 @@ PRINTED: Final = {
     "uses": "AssetUses",
     "adopt": "AdoptionReport",
     "exec": "ExecReport",
-    "observe report": "ObservationReport",
+    "audit-mode report": "ObservationReport",
     "evidence check": "EvidenceCheck",
 }
 """By command: the type of what it prints, or of each entry of the list."""
