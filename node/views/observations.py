@@ -253,7 +253,7 @@ def _to_enforce(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str
         said = "enforce it if that is right; if not, change " + (
             f"the rule {seen.cause.rule}" if seen.cause.rule else "the policy"
         )
-    return said, f"comity audit-mode end {word(named_here(core, first))}"
+    return said, f"comity observe end {word(named_here(core, first))}"
 
 
 def _first(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
@@ -277,7 +277,7 @@ def _to_adopt(core: Core, asset: str, seen: Seen) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
     if core.observed().covers(asset):
-        return f"enforce {named} first: {_SAME_STEP}", f"comity audit-mode end {word(named)}"
+        return f"enforce {named} first: {_SAME_STEP}", f"comity observe end {word(named)}"
     if asset in seen.beside:
         return (
             f"run it together with {named}, as before: {named} gets lineage when it is materialized again",

@@ -144,8 +144,8 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     assert "solve first what this report says of plain/a" in seen.said("advice", pattern="plain/c")[0]
     autojump_clock.jump(10)
     seen.note(form("plain/a", run="run-2"))
-    assert seen.said("command", since=seen.core.clock.now()) == ["comity audit-mode end plain/a"]
-    assert seen.said("command", pattern="plain/c") == ["comity audit-mode end plain/a"]
+    assert seen.said("command", since=seen.core.clock.now()) == ["comity observe end plain/a"]
+    assert seen.said("command", pattern="plain/c") == ["comity observe end plain/a"]
     seen.observe(Observed((EVERYTHING, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert seen.said("advice", "command")[0] == (
@@ -314,7 +314,7 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
     [
         (form("plain/a"), FOUR, "", "enforce it"),
         (form("plain/a"), FOUR[:2], "no_quorum", "comity node status"),
-        (form("plain/a", purpose="care"), FOUR, "", "comity audit-mode end plain/a"),
+        (form("plain/a", purpose="care"), FOUR, "", "comity observe end plain/a"),
         (
             form("plain/a", purpose="survival_studdy"),
             FOUR,
@@ -322,7 +322,7 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
             "purpose=... of govern or comity.step",
         ),
         (form("pooled"), FOUR, "approval_missing", "data-protection-officer"),
-        (form("guarded"), FOUR, "", "comity audit-mode end guarded"),
+        (form("guarded"), FOUR, "", "comity observe end guarded"),
         (form("plain/a", credential="00" * 32), FOUR, "credential_unknown", "comity credential list"),
     ],
 )
