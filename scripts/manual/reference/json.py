@@ -23,6 +23,7 @@ PRINTED: Final = {
     "adopt": "AdoptionReport",
     "exec": "ExecReport",
     "audit-mode report": "ObservationReport",
+    "observe report": "ObservationReport",
     "evidence check": "EvidenceCheck",
 }
 """By command: the type of what it prints, or of each entry of the list."""
