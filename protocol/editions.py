@@ -31,6 +31,7 @@ from comity.protocol.limits import (
     SIGNING_S_MAX,
     VOTE_BYTES_MAX,
 )
+from comity.protocol.pooling.records import Offer, Question
 from comity.protocol.vouchers import RecognisedEpoch, Voucher
 
 
@@ -52,7 +53,7 @@ class Edition(enum.IntEnum):
     """A version that is sealed, or whose copy waits for its own approval, has a salted digest.
 
     A copy of a column under another name gets the classes and the replacements of that column.
-    Rules can group rows by several columns, and mask with any text."""
+    Rules can group rows by several columns, and mask with any text. A policy can describe tables for pooled queries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +170,8 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield from _of_policy(body, edition)
         case Voucher() | RecognisedEpoch():
             yield Excess("recognises", 1, edition >= Edition.FOURTH)
+        case Offer() | Question():
+            yield Excess("tables", 1, edition >= Edition.FIFTH)
         case _:
             return
 
@@ -182,6 +185,7 @@ def _of_policy(body: Policy, edition: Edition) -> Iterator[Excess]:
     yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
     yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
     yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
+    yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
 
 
 def _of_class(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:

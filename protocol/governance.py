@@ -45,6 +45,7 @@ from comity.protocol.limits import (
     TERMS_MAX,
 )
 from comity.protocol.outcome import Parameter
+from comity.protocol.pooling.terms import TABLES_MAX, Terms
 from comity.protocol.ways import WAYS_MAX
 
 Salt: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
@@ -239,8 +240,8 @@ class Policy(Form, frozen=True):
     if it found the intent or its inputs good. `observers` are members whose failed checks count against assets that
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
     who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
-    versions are encrypted. `recognises` are the coalitions whose vouchers count. `critical` names each of these two
-    fields that is not empty, so that a node which does not know it rejects the policy.
+    versions are encrypted. `recognises` are the coalitions whose vouchers count. `tables` are the terms of pooled
+    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it rejects the policy.
     """
 
     salt: Salt
@@ -255,6 +256,7 @@ class Policy(Form, frozen=True):
     releases: Annotated[tuple[Release, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
+    tables: Annotated[tuple[Terms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

@@ -19,6 +19,7 @@ from typing import Final, Literal, TypeAlias
 from comity.protocol import accountability, execution, governance, vouchers
 from comity.protocol.encoding import Form
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, BODY_BYTES_MAX, VOTE_BYTES_MAX
+from comity.protocol.pooling.records import Offer, Question
 
 Log: TypeAlias = Literal["governance", "execution"]
 Polarity: TypeAlias = Literal["favourable", "adverse", "neutral", "by_outcome"]
@@ -151,6 +152,8 @@ _TABLE: Final = (
           "submitted signed_again revocable"),
     _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
     _kind(17, "recognised_epoch", vouchers.RecognisedEpoch, "adverse", "node"),
+    _kind(18, "offer", Offer, "neutral", "node", "shown revocable"),
+    _kind(19, "question", Question, "neutral", "node", "shown read_later", depends_on="credential"),
     # Execution
     _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
     _kind(33, "observation", execution.Observation, "by_outcome", "any",

@@ -1,0 +1,76 @@
+"""Offers and questions, and the names by which the records of steps refer to them.
+
+The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. The job of an
+answer's intent is the id of the offer.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from comity.protocol.encoding import Form, encode
+from comity.protocol.governance import Salt
+from comity.protocol.identifiers import ClassName, Code, Digest, MemberId, ShortText, Timestamp, sha256
+from comity.protocol.limits import COLUMNS_MAX, MEMBERS_MAX
+from comity.protocol.pooling.terms import LeastGroup, Name, PerDay, Terms
+
+ORCHESTRATOR: Final = "comity-pool"
+ANSWERS: Final = "_answers"
+POOLED: Final = "_pooled"
+QUESTION_S_MAX: Final = 14 * 86_400
+"""A question stays open so long: an officer's holiday."""
+QUESTION_CHARS_MAX: Final = 20_000
+"""SQL with a list of two thousand codes. Every member keeps each question for ever."""
+LET_GO: Final = "figures_let_go"
+"""The claim by which an officer lets the figures go that earlier answers hold back (`approved`). Its subject is the answer."""
+
+
+class Offer(Form, frozen=True):
+    """A site's consent that members ask about its table, and pool the answers. A revocation withdraws it.
+
+    `terms` is the digest of the terms that the site agrees to. `least_group`, `askers`, `approval` and
+    `questions_per_day` hold beside those of the terms. `lacks` are the columns that the site does not offer. `memory`
+    names the site's memory of earlier answers. With `forgets`, its operator accepts the loss of the memory before.
+    """
+
+    salt: Salt
+    table: Code
+    terms: Digest
+    not_after: Timestamp
+    least_group: LeastGroup
+    questions_per_day: PerDay
+    memory: Digest
+    askers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    approval: ClassName | None = None
+    lacks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    forgets: bool = False
+    critical: tuple[ShortText, ...] = ()
+
+
+class Question(Form, frozen=True):
+    """One `SELECT` for some sites, under a credential of the asker. `terms` is the digest of the table's terms."""
+
+    salt: Salt
+    table: Code
+    terms: Digest
+    sql: Annotated[str, msgspec.Meta(min_length=1, max_length=QUESTION_CHARS_MAX)]
+    purpose: Code
+    credential: Digest
+    sites: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    not_after: Timestamp
+    critical: tuple[ShortText, ...] = ()
+
+
+def terms_digest(terms: Terms) -> bytes:
+    return sha256(encode(terms))
+
+
+def answer_asset(site: str, table: str, question: bytes) -> str:
+    """The id of a site's answer. Each question has assets of its own, so one answer never outdates another."""
+    return f"{site}/{ANSWERS}/{table}/{question.hex()[:32]}"
+
+
+def pooled_asset(asker: str, table: str, question: bytes) -> str:
+    return f"{asker}/{POOLED}/{table}/{question.hex()[:32]}"

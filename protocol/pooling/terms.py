@@ -1,0 +1,94 @@
+"""The terms on which members may ask about a table that several sites have. A policy holds them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from comity.protocol.encoding import Form
+from comity.protocol.identifiers import ClassName, Code, MemberId
+from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, MEMBERS_MAX
+
+LEAST_GROUP: Final = 5
+"""No terms allow a figure about fewer persons."""
+QUESTIONS_PER_DAY: Final = 500
+"""By default, a site answers so many questions of one member about one table in a day."""
+TABLES_MAX: Final = 64
+VALUES_MAX: Final = 20_000
+"""Values that a key lists: all codes of a classification of diseases."""
+EDGES_MAX: Final = 256
+"""Edges of the bins of a measure: each year of age twice over."""
+
+ColumnType: TypeAlias = Literal["text", "integer", "decimal", "float", "date", "boolean"]
+Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
+"""The name of a column, as questions write it."""
+LeastGroup: TypeAlias = Annotated[int, msgspec.Meta(ge=LEAST_GROUP, le=1_000_000)]
+PerDay: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
+_Number: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,28}(\.[0-9]{1,18})?\Z")]
+_IN_SQL: Final = {
+    "text": "VARCHAR",
+    "integer": "BIGINT",
+    "float": "DOUBLE",
+    "date": "DATE",
+    "boolean": "BOOLEAN",
+}
+
+
+class Column(Form, frozen=True):
+    """A column that questions may use. They group and filter by a `key`, and sum a `measure`.
+
+    `places` are the digits after the point of a decimal. `values` are all values of a key, as SQL casts them to text;
+    without any, it may have every value. `edges` ascend, and divide a measure into bins for medians: bin 0 lies below the
+    first edge, and each edge begins the next bin.
+    """
+
+    name: Name
+    type: ColumnType
+    key: bool = False
+    measure: bool = False
+    places: Annotated[int, msgspec.Meta(ge=0, le=9)] = 0
+    values: Annotated[tuple[Name, ...], msgspec.Meta(max_length=VALUES_MAX)] = ()
+    edges: Annotated[tuple[_Number, ...], msgspec.Meta(max_length=EDGES_MAX)] = ()
+
+    def __post_init__(self) -> None:
+        if self.measure and self.type not in ("integer", "decimal", "float"):
+            raise ValueError("a measure is an integer, a decimal or a float")
+        if self.measure and len(self.values) in (1, 2):
+            raise ValueError("a column with only two values is a key: its sum would be a count")
+
+    @property
+    def sql_type(self) -> str:
+        return f"DECIMAL(18,{self.places})" if self.type == "decimal" else _IN_SQL[self.type]
+
+
+class Terms(Form, frozen=True):
+    """A table that sites may offer.
+
+    `person` names the column that identifies a person; without it, each row is a person. A figure leaves only if
+    `least_group` persons are behind it. `askers` are the members that may ask; without any, all may. `approval` is the
+    class of authority that approves each answer at its site. With `zeros`, an answer may show that a group is empty.
+    """
+
+    name: Code
+    columns: Annotated[tuple[Column, ...], msgspec.Meta(min_length=1, max_length=COLUMNS_MAX)]
+    person: Name | None = None
+    least_group: LeastGroup = LEAST_GROUP
+    askers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    approval: ClassName | None = None
+    zeros: bool = False
+    questions_per_day: PerDay = QUESTIONS_PER_DAY
+
+    def __post_init__(self) -> None:
+        names = [name.casefold() for name in self.names]
+        if len(set(names)) < len(names):
+            raise ValueError("a column stands twice, or the person's column is a key or a measure")
+
+    @property
+    def names(self) -> list[str]:
+        """All columns, beginning with that of the person."""
+        return [*filter(None, [self.person]), *(column.name for column in self.columns)]
+
+    def column(self, name: str) -> Column | None:
+        """A key or a measure, by its name in any letter case."""
+        return next((column for column in self.columns if column.name.casefold() == name.casefold()), None)
