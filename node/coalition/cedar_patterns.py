@@ -10,7 +10,7 @@ from comity.protocol.governance import AssetRule
 from comity.protocol.identifiers import patterns_overlap
 
 
-def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str) -> str:
+def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str, below: str = "") -> str:
     """The clauses of a rule for the assets of an entry, among those of its data class.
 
     The rule never misses such an asset. It can meet another asset only if a part of the pattern stands twice in that
@@ -18,14 +18,17 @@ def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str) -> 
 
     Args:
         name: the expression for the asset's id.
+        below: stands before each pattern.
     """
     others = [other.pattern for other in earlier if class_within(other.data_class, entry.data_class)]
-    # An agent's extract is made from a table to which the rule has been applied.
-    others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") else []
+    # An agent's extract has the replaced values already. Row filters get a rule of their own for it.
+    others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") and not below else []
     unless = (
-        f"\nunless {{ {_surely(other, name)} }}" for other in others if patterns_overlap(other, entry.pattern)
+        f"\nunless {{ {_surely(below + other, name)} }}"
+        for other in others
+        if patterns_overlap(other, entry.pattern)
     )
-    return f"when {{ {_possibly(entry.pattern, name)} }}" + "".join(unless)
+    return f"when {{ {_possibly(below + entry.pattern, name)} }}" + "".join(unless)
 
 
 def _like(parts: Sequence[str], name: str) -> str:

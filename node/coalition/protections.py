@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -80,12 +81,14 @@ class Protections:
         dropped: the classes of columns that its rules always drop.
         obligations: those that always hold. A replacement stands once for each column.
         conditional: by their meaning, the ids of the other `forbid` rules that can apply.
+        rules_on: by the class of a column, the ids of all `forbid` rules that can apply to it.
     """
 
     entry: AssetRule
     dropped: set[str] = field(default_factory=set[str])
     obligations: list[Obligation] = field(default_factory=list[Obligation])
     conditional: dict[str, str] = field(default_factory=dict[str, str])
+    rules_on: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict[str, set[str]](set))
 
     @classmethod
     def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
@@ -105,10 +108,13 @@ class Protections:
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
             state["column_class"] = Text("column class", only=frozenset([name]))
+            if not possible_from(state, premises, written.policy):
+                continue
+            self.rules_on[name].add(written.rule.id)
             if effects.mode is Mode.RESTRICT and certain_from(state, premises, written.policy):
                 self.dropped.update([name] if premises.action == "include" else [])
                 self.obligations += (single for term in effects.obliges for single in _by_column(term))
-            elif possible_from(state, premises, written.policy):
+            else:
                 self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
 
     def drops(self, name: str) -> bool:

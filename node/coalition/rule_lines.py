@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import count, pairwise
+from itertools import count, pairwise, product
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,8 +31,9 @@ from comity.protocol.column_classes import (
     keys_of,
     words_in,
 )
+from comity.protocol.extracts import EXTRACTS, extract_of
 from comity.protocol.governance import AssetRule, ColumnClass, Policy
-from comity.protocol.identifiers import AssetId, Code, has_form
+from comity.protocol.identifiers import AssetId, Code, has_form, member_of
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Parameter
 from comity.protocol.spelling import asset_spelled, column_in_term, column_spelled
@@ -154,18 +155,16 @@ class Lines:
                 continue
             if problem.severity == "error":
                 raise self.document.error(line.key, _TOO_LARGE.get(problem.code, problem.message))
-            if problem.code not in _OF_COMPILER:
-                self.warnings.append(
-                    warning_at(
-                        self.document,
-                        line.key,
-                        problem.code,
-                        problem.message,
-                        _HINTS.get(problem.code, problem.hint),
-                    )
-                )
+            if problem.code in _OF_COMPILER:
+                continue
+            hint = _HINTS.get(problem.code, problem.hint)
+            warning = warning_at(self.document, line.key, problem.code, problem.message, hint)
+            if warning not in self.warnings:
+                self.warnings.append(warning)
 
-    def add_rule(self, line: Line, entry: AssetRule, obliges: Sequence[str], more: str = "") -> None:
+    def add_rule(
+        self, line: Line, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
+    ) -> None:
         """Add a rule on the entry that comes next. Without obligations it drops columns."""
         name = "-".join([line.verb, *re.findall("[a-z0-9_]+", entry.pattern.partition("/")[2].lower())])[:58]
         ids = (f"{name}.{number}" if number > 1 else name for number in count(1))
@@ -179,7 +178,7 @@ class Lines:
         self.rules += (
             f'\n@id("{rule}") @mode("restrict") @reason("{line.verb}"){terms}\n'
             f'forbid(principal, action == Action::"{action}", resource in DataClass::"{entry.data_class}")\n'
-            f"{more}{condition_for(entry, self.assets, f'{asset}.name')};\n"
+            f"{more}{condition_for(entry, self.assets, f'{asset}.name', below)};\n"
         )
 
 
@@ -230,8 +229,10 @@ class _Entry:
         }
         for line in (line for line in self._lines if line.verb != "drop"):
             terms = list(self._terms(line))
-            for first in range(0, len(terms), _TERMS_OF_RULE):
-                self._result.add_rule(line, self._entry, terms[first : first + _TERMS_OF_RULE])
+            # An agent may read a version that is older than a filter, or than its list.
+            places = ("",) if line.verb in REPLACING else ("", f"*/{EXTRACTS}/")
+            for below, first in product(places, range(0, len(terms), _TERMS_OF_RULE)):
+                self._result.add_rule(line, self._entry, terms[first : first + _TERMS_OF_RULE], below=below)
         listed, named = (
             tuple(ColumnClass(c.name, self._renamed.get(c.column_class, c.column_class)) for c in columns)
             for columns in (self._entry.columns, dict.fromkeys(self._entry.column_classes))
@@ -285,7 +286,7 @@ class _Entry:
                 raise self._document.error(line.key, text)
 
     def _require_unused(self, line: Line, classes: set[str], *, of_lines: bool) -> None:
-        """Refuse to take a class away by which a filter finds its columns."""
+        """Refuse to take a class away by which a filter, or a rule with a condition, finds its columns."""
         filters = re.findall(rf"(?:{'|'.join(CONDITIONS)}) *\([^)]*\bclass *= *(\w+)", self._result.written)
         filters += (
             name for other in self._lines if of_lines and other.verb in CONDITIONS for name in other.classes
@@ -293,6 +294,24 @@ class _Entry:
         for name in sorted(classes.intersection(filters)):
             text = f"this line takes the class {name} from a column, and a row filter needs that class"
             raise self._document.error(line.key, f"{text}: name the columns in the filter")
+        # A mask leaves no value to protect.
+        for name in sorted(classes) if line.verb != "mask" else ():
+            for rule in sorted(self._rules_with_condition(name)):
+                text = f"this line takes the class {name} from a column, so the rule {rule} would no longer apply to it"
+                cure = 'if you mean that, name the column here and in column_classes = { plain = ["COLUMN"] }'
+                raise self._document.error(line.key, f"{text}: {cure}")
+
+    def _rules_with_condition(self, column_class: str) -> set[str]:
+        """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
+        asset = examples_of(self._entry.pattern)[0]
+        written, read = (
+            Protections.of(self._result.written, self._entry, name, [column_class])
+            for name in (asset, extract_of(member_of(asset), asset))
+        )
+        always = written.rules_on[column_class].difference(written.conditional.values())
+        return {
+            rule for use in (written, read) for rule in use.rules_on[column_class] - use.rules_on[""]
+        } - always
 
     def _terms(self, line: Line) -> Iterator[str]:
         if line.verb == "min_group":

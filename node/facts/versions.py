@@ -26,6 +26,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.core.own_log import placed_controls
 from comity.node.facts.assets import governance_in
 from comity.node.facts.audit_mode import audit_modes
+from comity.node.facts.replaced_since import columns_replaced
 from comity.node.messages.terms import obligation_form
 from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start, Verification
 from comity.protocol.relied import lineage_of
@@ -153,17 +154,19 @@ def columns_outdated(core: Core, version: bytes, kept: frozenset[str] | None) ->
     Args:
         kept: the columns that the step makes; None if it may make any.
     """
-    found = _withheld(core.holdings, core.holdings.epoch.id, version)
-    return found if kept is None else tuple(name for name in found if name in kept)
+    dropped, replaced = _withheld(core.holdings, core.holdings.epoch.id, version)
+    passed_on = dropped if kept is None else (name for name in dropped if name in kept)
+    # No class would follow a replaced column into one of another name.
+    return tuple(dict.fromkeys((*passed_on, *replaced)))
 
 
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
-def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[str, ...]:
-    """The columns of a version that the policies of an epoch, the newest one, have come to withhold."""
+def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
     governance, made = holdings.governance(), holdings.get(version, Actuation)
     if governance is None or governance.epoch.id != epoch or made is None:
-        return ()
-    return columns_withheld(holdings, governance, made)
+        return (), ()
+    return columns_withheld(holdings, governance, made), columns_replaced(holdings, governance, made)
 
 
 def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None) -> str:

@@ -36,6 +36,7 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.facts.assets import governance_in
 from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.replaced_since import columns_replaced
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as
@@ -280,7 +281,9 @@ def _outdated(core: Core, governance: Governance, head: Head) -> OutdatedAsset |
     made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
     if made is None:
         return None
-    withheld = columns_withheld(core.holdings, governance, made)
+    withheld = dict.fromkeys(
+        columns_withheld(core.holdings, governance, made) + columns_replaced(core.holdings, governance, made)
+    )
     copied = [
         member
         for member in governance.epoch.members

@@ -10,15 +10,17 @@ import pytest
 
 import comity
 import command_line
+from agents import agent, serving
 from comity.node.cli.membership.inviting import Founding
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.rule_lines import PERSONAL_RULE
 from comity.node.coalition.scripted_tables import scripted_tables
 from comity.protocol.editions import Edition
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.identifiers import pattern_matches
 from scripted import _CODE, copy, make
-from studies import INSTITUTE, NORTH, eventually, founding_in, policy, studies
+from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, policy, studies
 
 pytestmark = pytest.mark.xdist_group("rule_lines")
 PEOPLE = pd.DataFrame(
@@ -61,15 +63,22 @@ def write(export="", patients="", text=POLICY):
 @pytest.fixture(scope="module")
 def running():
     with studies() as here:
-        north = here.member(NORTH)
+        north = serving(here, NORTH)
+        (north.home / "data").mkdir()
         here.found("home", [north], policy({"*/**": "internal"}))
         yield north
+
+
+@pytest.fixture(scope="module")
+def reader(running):
+    return agent(running)
 
 
 @pytest.fixture
 def north(running, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(running.home))
+    Path("data").symlink_to(running.home / "data")
     publish(running)
     make("patients", PEOPLE)
     return running
@@ -122,12 +131,59 @@ def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
         ('column_classes = { plain = ["work_email"] }', "work_email", list(PEOPLE.work_email)),
     ],
 )
-def test_a_line_does_what_it_says(north, line, column, values):
+def test_a_line_does_what_it_says(north, reader, line, column, values):
     publish(north, line)
     make(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
     table = exported()
     assert table.get(column) == values
     assert "p1@mail" not in str(table)
+    if line.startswith(("without_listed", "min_group")):
+        assert reader.rows("from export") == list(zip(*table.values(), strict=True))
+
+
+@pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
+def test_nobody_reads_the_real_values_of_a_version_from_before_a_line(north, reader, line):
+    publish(north, "", "", POLICY.replace('"*email", ', ""))
+    assert exported()["Email"] == list(PEOPLE.Email)
+    outdated = {
+        row["asset"]: row["columns"]
+        for row in publish(north, line, "", POLICY.replace("*email", "email"))["outdated"]
+    }
+    assert "p1@mail" not in str(reader.call("query", sql="from export"))
+    for later in ("later", comity.Asset("later", columns=["contact"])):
+        with pytest.raises(ComityError, match=r"makes it again.*Email"):
+            copy("export", later)
+    assert outdated[f"{NORTH}/export"] == ["Email"]
+    exported()
+    publish(north, line, 'drop = ["other"]', POLICY.replace("*email", "email"))
+    assert "Email" in copy("export", "later").versions[0].columns
+
+
+@pytest.mark.parametrize("pattern", ["*/out/all", "*/out/**"])
+def test_a_filter_holds_for_an_agent_at_once(north, reader, pattern):
+    exported("out/all")
+    make(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
+    publish(
+        north,
+        "",
+        'without_listed = { patient_id = "list" }\nwithout_flagged = ["gone"]',
+        POLICY.replace("*/patients", pattern),
+    )
+    assert reader.rows('select ward from "out/all"') == list(zip("aabb"))
+    assert len(reader.rows("from patients")) == len(PEOPLE)
+
+
+@pytest.mark.parametrize("when", ['principal.kind == "agent"', 'resource.asset.name like "*/_extracts/*"'])
+def test_a_line_takes_no_column_from_a_rule_for_agents(when, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    text = 'rules = "policy.cedar"\n' + POLICY
+    for_agents = PERSONAL_RULE.replace("personal-stays", "agents").replace("when {", f"when {{ {when} &&")
+    write(MASK, text=text).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + for_agents)
+    for name in ("patient_id", "class:personal"):
+        with pytest.raises(ConfigError, match="the rule agents would no longer"):
+            read_policy(write(f'pseudonymize = ["{name}"]', text=text))
+    for line in (MASK, 'pseudonymize = ["patient_id"]\ncolumn_classes = { plain = ["patient_id"] }'):
+        read_policy(write(line, text=text))
 
 
 def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
