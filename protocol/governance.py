@@ -25,6 +25,7 @@ from comity.protocol.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
+    pattern_matches,
 )
 from comity.protocol.limits import (
     ADDRESSES_MAX,
@@ -256,6 +257,14 @@ class Policy(Form, frozen=True):
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
+
+    def entry_for(self, asset: str) -> AssetRule | None:
+        """The first entry whose pattern matches an asset."""
+        return next((entry for entry in self.assets if pattern_matches(entry.pattern, asset)), None)
+
+    def is_same_as(self, other: Policy) -> bool:
+        """Whether two policies differ at most in their salts."""
+        return msgspec.structs.replace(self, salt=other.salt) == other
 
 
 class Consent(Form, frozen=True):

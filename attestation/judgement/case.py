@@ -19,7 +19,7 @@ from comity.protocol.encoding import Form
 from comity.protocol.execution import Ask, ClassJudgement, Intent
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import AssetRule, Policy, Recognition, Taxonomy
-from comity.protocol.identifiers import Code, Digest, Natural, pattern_matches
+from comity.protocol.identifiers import Code, Digest, Natural
 from comity.protocol.outcome import Need, Outcome
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
@@ -40,7 +40,7 @@ class CompiledPolicy:
         """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
         if self.edition >= Edition.THIRD:
             asset = source_of(asset) or asset
-        return next((rule for rule in self.policy.assets if pattern_matches(rule.pattern, asset)), None)
+        return self.policy.entry_for(asset)
 
     def columns_of(self, purpose: str) -> frozenset[str]:
         """The columns that a purpose names as needed."""

@@ -125,7 +125,7 @@ def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
     if isinstance(source, str):
         problem = f"the rules in {texts.path} have an error, and are not in force: {source}"
         return _Edit(problem, f"Correct it, and run `{_command(cores[0])}`", cores[0].is_alone)
-    if any(_is_same(source.policy, held.policy) for core in cores for held in core.policies):
+    if any(source.policy.is_same_as(held.policy) for core in cores for held in core.policies):
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
     for core in (core for core in cores if texts.changed_at <= core.holdings.epoch.body.started):
@@ -134,7 +134,7 @@ def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
             for epoch in core.holdings.epochs.values()
             for policy in _policies(core, epoch.body).values()
         )
-        if any(_is_same(source.policy, policy) for policy in earlier):
+        if any(source.policy.is_same_as(policy) for policy in earlier):
             problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
             return _Edit(problem, f"Update the project, or go back to its rules with `{_command(core)}`")
     core = next(
@@ -164,10 +164,6 @@ def _compiled(path: str, files: tuple[tuple[str, str], ...]) -> PolicySource | s
 def _policies(core: Core, epoch: Epoch) -> dict[str, Policy]:
     records = filter(None, (core.holdings.with_body("policy", digest) for digest in epoch.policies))
     return {held.record.header.name: held.body for held in records if is_a(held, Policy)}
-
-
-def _is_same(edited: Policy, held: Policy) -> bool:
-    return msgspec.structs.replace(edited, salt=held.salt) == held
 
 
 def _command(core: Core) -> str:

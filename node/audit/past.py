@@ -14,7 +14,7 @@ from comity.node.store.history import Stored
 from comity.protocol.editions import Edition
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import Credential, Epoch, Policy
-from comity.protocol.identifiers import pattern_matches, sha256
+from comity.protocol.identifiers import sha256
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.outcome import Cause, Need, Obligation
 
@@ -102,7 +102,7 @@ class Past:
             of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
             name = source_of(asset) or asset
             for policy in self._policies(epoch):
-                rule = next((each for each in policy.assets if pattern_matches(each.pattern, name)), None)
+                rule = policy.entry_for(name)
                 of_data.update([rule.data_class] if rule is not None else ())
                 for column in rule.columns if rule is not None else ():
                     of_columns.setdefault(column.name, set()).add(column.column_class)

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from comity.node.coalition.protections import Comparison, entry_for
+from comity.node.coalition.protections import Comparison
 from comity.protocol.governance import Policy
 from comity.protocol.spelling import assets_as_written
 
@@ -31,7 +31,7 @@ class NearNames:
 
     def warnings(self, asset: str) -> Iterator[str]:
         for typed, meant in self._corrections(asset):
-            own, entry = entry_for(self._policy, asset), entry_for(self._policy, meant)
+            own, entry = self._policy.entry_for(asset), self._policy.entry_for(meant)
             if entry is None or entry is own:
                 continue
             if own is not None and typed in own.pattern.split("/"):

@@ -19,7 +19,6 @@ from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
 from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Obligation
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
@@ -53,10 +52,6 @@ def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
     domain, _, path = pattern.partition("/")
     paths = dict.fromkeys(path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
     return [f"{member if domain == '*' else domain}/{path}" for path in paths]
-
-
-def entry_for(policy: Policy, asset: str) -> AssetRule | None:
-    return next((entry for entry in policy.assets if pattern_matches(entry.pattern, asset)), None)
 
 
 def classes_in(entry: AssetRule, name: str) -> set[str]:
@@ -198,7 +193,7 @@ class Comparison:
         """As `gained`, and the changes between a mask and a drop."""
         before, after = (
             Protections.of(policy.rules, entry, asset, ()).obligations
-            if (entry := entry_for(policy, asset))
+            if (entry := policy.entry_for(asset))
             else []
             for policy in (self.before, self.after)
         )
@@ -209,7 +204,7 @@ class Comparison:
             if term.code == FIXED and term not in after
             for name in columns_of(term.parameters)
         )
-        entry = entry_for(self.after, asset)
+        entry = self.after.entry_for(asset)
         dropped = (
             f"drop {name}"
             for name in masked
@@ -224,7 +219,7 @@ class Comparison:
 
     def classes_gained(self, assets: Iterable[str]) -> set[str]:
         """The classes that further columns of some assets get."""
-        entries = ((entry_for(self.before, asset), entry_for(self.after, asset)) for asset in assets)
+        entries = ((self.before.entry_for(asset), self.after.entry_for(asset)) for asset in assets)
         return {
             name
             for before, after in entries
@@ -237,7 +232,7 @@ class Comparison:
 
     def withheld_by(self, inherited: set[str], asset: str) -> list[str]:
         """The protections that an asset gains if further columns inherit some classes. Listed columns inherit none."""
-        entry = entry_for(self.after, asset) if inherited else None
+        entry = self.after.entry_for(asset) if inherited else None
         if entry is None or entry.columns:
             return []
         effects = Protections.of(self.after.rules, entry, asset, inherited)
@@ -246,7 +241,7 @@ class Comparison:
 
     def _only_in(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
         renamed = renamed or asset
-        entry, counterpart = entry_for(policy, asset), entry_for(other, renamed)
+        entry, counterpart = policy.entry_for(asset), other.entry_for(renamed)
         if entry is None:
             return []
         phrases = [GOVERN] if counterpart is None else []

@@ -380,7 +380,7 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
     except (ConfigError, DecodeError) as exc:
         yield warning("policies", str(exc), f"comity policy lint {path}")
         return
-    if all(msgspec.structs.replace(edited, salt=policy.salt) != policy for policy in held.values()):
+    if not any(map(edited.is_same_as, held.values())):
         said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
         yield warning("policies", said, "comity policy publish")
 

@@ -20,7 +20,6 @@ from comity.protocol.editions import CHANGES, engine_for
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Epoch
-from comity.protocol.identifiers import pattern_matches
 
 ALL_RECORDS: Final = (
     "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the"
@@ -71,9 +70,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
 
     def covers(epoch: SignedRecord, asset: str) -> bool:
-        return any(
-            pattern_matches(r.pattern, asset) for p in policies_of(file, epoch).values() for r in p.assets
-        )
+        return any(policy.entry_for(asset) for policy in policies_of(file, epoch).values())
 
     if file.draft is None or len(file.members) == 1:
         return []

@@ -41,7 +41,7 @@ from comity.node.coalition.governance_names import misspelt_assets, name_warning
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.policy_mistakes import Foreseen, check_lines, require_known_classes
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
-from comity.node.coalition.protections import Comparison, entry_for, examples_of
+from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.signed_successors import note_drafted
 from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.view import changes_of, policies_of, taxonomy_of
@@ -170,7 +170,7 @@ def _foreseen(
 ) -> list[Foreseen]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
     own, result = f"{hand.config().member}/", list[Foreseen]()
-    names = sorted(asset for asset in assets if asset.startswith(own) and entry_for(policy, asset) is entry)
+    names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) is entry)
     for asset in names[:FORESEEN_MAX]:
         with suppress(NodeError):
             if versions := newest_lineage(hand.reader(), asset):
