@@ -143,8 +143,9 @@ def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     before = _policies(core, core.holdings.epoch.body).get(source.name, empty)
     return _Edit(
-        f"the rules in {texts.path} were edited, and are not in force",
-        f"Run `{_command(core)}`" + ("" if core.is_alone else ", and have the partners sign"),
+        f"the rules in {texts.path} are not in force",
+        f"Run `{_command(core)}`"
+        + ("" if core.is_alone else " unless they are proposed already, and have the partners sign"),
         core.is_alone,
         Comparison(before, source.policy),
     )

@@ -213,6 +213,18 @@ class Comparison:
         )
         return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
 
+    def wider_permits(self) -> list[str]:
+        """The ids of the `permit` rules that may allow more than the earlier ones."""
+        before, after = (
+            [written for written in examine(policy.rules).written if written.rule.effect == "permit"]
+            for policy in (self.before, self.after)
+        )
+        return [
+            new.rule.id
+            for new in after
+            if not all(any(_covers(old, new, action) for old in before) for action in new.rule.actions)
+        ]
+
     def lost_by_name(self, asset: str, name: str) -> list[str]:
         """The protections that an asset loses under another name."""
         return [phrase for phrase in self._only_in(self.before, self.after, asset, name) if phrase != GOVERN]
@@ -256,6 +268,17 @@ class Comparison:
         ):
             phrases.append("limit its copies for partners")
         return list(dict.fromkeys(phrases))
+
+
+def _covers(old: Written, new: Written, action: str) -> bool:
+    """Whether a `permit` surely allows all requests of an action that another one allows."""
+    if action not in old.rule.actions:
+        return False
+    if old.rule.unconditional:
+        return True
+    if any(old.policy[part] != new.policy[part] for part in ("principal", "resource")):
+        return False
+    return all(clause in new.policy["conditions"] for clause in old.policy["conditions"])
 
 
 def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:

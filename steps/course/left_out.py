@@ -6,9 +6,25 @@ import logging
 from collections.abc import Iterable, Iterator
 
 from comity.protocol.spelling import column_in_term
-from comity.protocol.value_obligations import REPLACEMENTS
+from comity.protocol.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
 from comity.steps.course.versions import NewVersion
+from comity.steps.permits.names import any_case
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
+
+
+def _replacements(version: NewVersion) -> Iterator[str]:
+    """The replacements of a permit in words, without the columns that were dropped."""
+    dropped = set(
+        map(any_case, version.restricted.columns_withheld if version.restricted is not None else ())
+    )
+    for term in (term for term in version.permitted.obligations if term.code in REPLACEMENTS):
+        columns = columns_of(term.parameters)
+        kept = [name for name in columns if any_case(name) not in dropped]
+        if kept == columns:
+            yield term.message
+        else:
+            phrases = (in_words(term.code, named) for named in for_columns(term.parameters, kept))
+            yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
 
 
 def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
@@ -18,7 +34,7 @@ def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, s
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
-        changes |= {term.message: None for term in permitted.obligations if term.code in REPLACEMENTS}
+        changes |= dict.fromkeys(_replacements(version))
         groups = (term for term in permitted.obligations if term.code == MIN_GROUP_ROWS)
         if any(groups) and not counts_persons(permitted) and version.measured and version.measured.index:
             subject = column_in_term(version.declared.subject) or "COLUMN"

@@ -64,7 +64,7 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     assert not caplog.text
     edit(line='drop = ["days"]')
     make("patients", code_root=".")
-    assert "comity/policy.toml were edited, and are not in force" in caplog.text
+    assert "comity/policy.toml are not in force" in caplog.text
     with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`$"):
         copy("patients", "partner_export", code_root=".")
     assert "drop days" in north.says("why", "partner_export", "--coalition", "home")

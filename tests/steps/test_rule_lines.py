@@ -20,7 +20,7 @@ from comity.protocol.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.identifiers import pattern_matches
 from scripted import _CODE, copy, make
-from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, policy, studies
+from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 
 pytestmark = pytest.mark.xdist_group("rule_lines")
 PEOPLE = pd.DataFrame(
@@ -244,6 +244,26 @@ def test_a_mistake_publishes_nothing(north, old, new, words):
     assert exported() == USUAL
 
 
+def test_only_a_wider_permit_needs_a_yes(north):
+    rules = write(text='rules = "policy.cedar"\n' + POLICY).with_suffix(".cedar")
+    narrow = BASE.replace("Asset);", 'Asset) when { context.purpose == "study" };')
+    rules.write_text(narrow + PERSONAL_RULE)
+    north.says("policy", "publish")
+    rules.write_text(BASE + PERSONAL_RULE)
+    assert "The rule base may permit" in north.says("policy", "publish", status=2)
+
+
+def test_the_log_calls_no_dropped_column_masked(north, caplog):
+    masks = on("export", '@mode("restrict") @reason("masked") @obliges("fixed(columns=email|ward, value=x)")')
+    write(text='rules = "policy.cedar"\n' + POLICY).with_suffix(".cedar").write_text(
+        BASE + PERSONAL_RULE + masks
+    )
+    north.says("policy", "publish")
+    with caplog.at_level("INFO", "comity"):
+        exported()
+    assert "asks to replace ward by x" in caplog.text
+
+
 def test_only_a_weaker_threshold_needs_a_yes(north):
     for size, status in ((2, 0), (3, 0), ('3, distinct = "patient_id"', 0), (3, 2)):
         write(f'min_group = {{ by = "ward", size = {size} }}')
@@ -317,10 +337,13 @@ def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade(tmp_path, monkeypa
         publish(north, 'mask = { ward = "x" }\ndrop = ["gone"]')
         write(MASK)
         assert "comity coalition upgrade" in north.says("policy", "publish", "--yes", status=2)
+        north.stop()
+        write()
+        assert "The node does not answer" in north.says("policy", "publish", "--yes")
 
 
 def test_the_commands_have_the_words_of_the_manual(north):
-    north.comity("audit-mode", "start", "elsewhere")
+    assert "audit mode: */Fälle" in north.says("audit-mode", "start", "*/Fälle", "elsewhere")
     assert "elsewhere" in north.says("observe", "report")
     assert "waives its consent right" in north.says("waive", "--asset", "elsewhere")
     assert north.comity("invalidate", "patients", "--check", "wrong")["counts"]

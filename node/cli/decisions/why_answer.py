@@ -53,7 +53,9 @@ _UNWRITTEN: Final = {
 }
 _UNSEEN: Final = "Comity has not seen the columns of this version."
 _CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
-_NOT_READ: Final = "No record of an input names this column, so its values may remain under another name."
+_IF_RENAMED: Final = (
+    "If this column was renamed before it had its class, its values may remain under another name."
+)
 _FATES: Final = {
     DROPPED: "drops",
     "masked": "masks",
@@ -173,7 +175,7 @@ def _of_column(verdict: Verdict, column: str) -> str:
         became = "is withheld" if fate == DROPPED else f"was {fate}"
         said = _because(f"The column {name} of {asset} {became}", reasons)
         is_unread = key not in map(str.casefold, verdict.withheld)
-        said += f" {_NOT_READ}" if fate == DROPPED and is_unread else ""
+        said += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
     elif key in {each.casefold() for each in verdict.columns}:
         said = f"The column {name} of {asset} was kept."
     elif copies:

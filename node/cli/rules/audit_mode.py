@@ -18,7 +18,7 @@ from comity.node.clock import DAY_S
 from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.spelling import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
@@ -85,7 +85,7 @@ def _change(
     problem = _have_signed(hand) if home.governed.exists() else ""
     noted = read_noted(home)
     warnings = [
-        f"no policy covers {each}: is the name right?"
+        f"no policy covers {assets_as_written(each)}: is the name right?"
         for each in wholes
         if noted
         and "*" not in each
@@ -144,7 +144,7 @@ def _in_words(patterns: list[str]) -> str:
 
     if not patterns:
         return "No asset is in audit mode: policy is enforced for all assets that it covers."
-    return f"In audit mode: {Observed(tuple(patterns)).words()}."
+    return f"In audit mode: {assets_as_written(Observed(tuple(patterns)).words())}."
 
 
 @command(

@@ -429,7 +429,7 @@ def _draft(
     def say(console: Console) -> None:
         say_warnings(console, warnings)
         say_changes(console, changes, number - 1)
-        say_outdated(console, value["outdated"], number)
+        say_outdated(console, value["outdated"], number, has_partners=len(held.in_force) > 1)
         console.print(f"Drafted epoch {number} with {', '.join(value['policies'])} in {out}.")
         say_next(console, hand, standing | {"file": str(out)})
 

@@ -47,7 +47,9 @@ def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
         return None
 
 
-def say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int) -> None:
+def say_outdated(
+    out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int, *, has_partners: bool
+) -> None:
     """Print what to do about assets that exist when the next epoch is in force."""
     if outdated is None:
         out.print(
@@ -60,7 +62,8 @@ def say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch:
                 f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
             )
             out.print(
-                f"  Materialize it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
+                f"  Materialize it again when epoch {epoch} is in force."
+                + " Until then, any copies at partners have them, too." * has_partners
             )
         if each["members"]:
             out.print(

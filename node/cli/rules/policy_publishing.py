@@ -88,6 +88,11 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
             )
             doubts += check_lines(source, cache(partial(_foreseen, hand, form, source.policy, assets)))
             effects += _effects(before.get(source.name), source, assets, held.in_force)
+            if source.name in before:
+                doubts += (
+                    f"The rule {rule} may permit steps or columns that {source.name} has refused so far"
+                    for rule in Comparison(before[source.name], source.policy).wider_permits()
+                )
         author = hand.organization(at.organization_key, held.coalition)
         draft = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
     changes, epoch = changes_of(draft), len(held.epochs)
@@ -122,7 +127,7 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
         _say_changes(Console(), value, effects, [policy.name for policy in staying])
     _confirm(at, doubts, yes=yes)
     value |= _bring_into_force(hand, draft, sign_draft(draft, author, read_card(hand.home.card), now()))
-    show(value, at.as_json, lambda out: _say_published(out, value))
+    show(value, at.as_json, lambda out: _say_published(out, value, has_partners=len(held.in_force) > 1))
 
 
 def _own_coalitions(hand: Hand) -> list[str]:
@@ -258,8 +263,8 @@ def _is_told_by_assets(change: dict[str, Any]) -> bool:
     return change["what"] in ("asset", "sentence")
 
 
-def _say_published(out: Console, value: dict[str, Any]) -> None:
-    say_outdated(out, value["outdated"] or [], value["epoch"])
+def _say_published(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
+    say_outdated(out, value["outdated"], value["epoch"], has_partners=has_partners)
     if value["in_force"]:
         out.print(
             f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."

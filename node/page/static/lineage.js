@@ -37,7 +37,7 @@ export async function lineage(name) {
       list(assets.map(inWords), { id: "ancestors" }),
       answer.assets_more ? el("p", {}, `${answer.assets_more} more distant data sets are not listed.`) : null,
       folded("commands", "Commands", list([
-        ["List single versions: ", command("comity lineage ASSET")],
+        ["List single versions: ", command("comity lineage show ASSET")],
         ["Invalidate a wrong version: ", command("comity invalidate ASSET")],
         ["Waive your consent right over a result: ", command("comity waive --asset ASSET")],
       ])),
