@@ -89,7 +89,9 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
     said = await _answer(service, member, AskVotesFrame(wanted))
     if not isinstance(said, VotesFrame):
         problem = (
-            "its node does not answer" if said is None else "its node runs a release that names no votes"
+            "its node does not answer"
+            if said is None
+            else "its node runs a version of Comity that names no votes"
         )
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
     lacking = set(said.intents) - await service.call(core.store.holds, said.intents)

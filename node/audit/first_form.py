@@ -18,8 +18,9 @@ from comity.node.store.history import Stored
 from comity.protocol.execution import ItemClass
 
 NOTE: Final = (
-    "this report has the form of an earlier release. It shows only the last permit of a request and no decline that was"
-    " overturned, and it does not say what has since been found about a key. Ask the member for a new report"
+    "this report has the form of an earlier version of Comity. It shows only the last permit of a request and no"
+    " decline that was overturned, and it does not say what has since been found about a key. Ask the member"
+    " for a new report"
 )
 
 

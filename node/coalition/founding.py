@@ -115,8 +115,8 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     """
     edition = engine_for(engines, ENGINES)[1]
     wider = (
-        ". When all nodes run this release, `comity coalition upgrade` drafts a configuration version with wider"
-        " limits"
+        ". When all nodes run this version of Comity, `comity coalition upgrade` drafts a configuration version"
+        " with wider limits"
     )
     for entry in policies:
         found = excess(entry.policy, edition)
@@ -151,7 +151,7 @@ def require_known_rules(rules: str, edition: Edition, place: str) -> None:
     if found := rule_beyond(rules, edition):
         raise ConfigError(
             f"{place}: {found}, which the coalition's rules of judging do not have yet. When all nodes run this"
-            " release, run `comity coalition upgrade`"
+            " version of Comity, run `comity coalition upgrade`"
         )
 
 

@@ -93,4 +93,6 @@ def parse_code(given: str) -> Code:
         code = msgspec.msgpack.decode(base64.b32decode(body.upper() + "=" * (-len(body) % 8)), type=Code)
         return msgspec.structs.replace(code, addresses=dial_addresses(code.addresses))
     except (ValueError, msgspec.MsgspecError, RecursionError) as exc:
-        raise Refused("code_wrong", "this release cannot read the code", hint="ask for a new code") from exc
+        raise Refused(
+            "code_wrong", "this version of Comity cannot read the code", hint="ask for a new code"
+        ) from exc

@@ -153,7 +153,7 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
     new = set(suites) - set(before.suites)
     if new and len(before.members) > 1 and engine_for(before.engines, ENGINES)[1] < Edition.FOURTH:
         raise ConfigError(
-            f"nodes before release 0.3.0 cannot verify a key of the suite {min(new)}, and this coalition still accepts"
+            f"nodes before Comity 0.3.0 cannot verify a key of the suite {min(new)}, and this coalition still accepts"
             " them. Upgrade all nodes, and bring the draft of `comity coalition upgrade` into force first"
         )
     return suites
@@ -161,7 +161,9 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
 
 def _engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
     if upgrade and before.engines == (engine_id(),):
-        raise ConfigError("the coalition judges by the newest rules that this release knows already")
+        raise ConfigError(
+            "the coalition judges by the newest rules that this version of Comity knows already"
+        )
     if upgrade or not any(engine in ENGINES for engine in before.engines):
         return {"engines": (engine_id(),), "vectors": vectors_digest()}
     return {"engines": before.engines}

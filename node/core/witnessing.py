@@ -32,7 +32,7 @@ ASKS_FIRST_S: Final = 60.0
 """Seconds after a start in which a node signs no checkpoint, unless all witnesses have answered."""
 SILENT: Final = "it does not answer"
 _REFUSALS: Final = {
-    "frame_wrong": "its node runs a release that cosigns nothing",
+    "frame_wrong": "its node runs a version of Comity that cosigns nothing",
     "certificate_ended": "it says that the certificate of this node has ended",
 }
 

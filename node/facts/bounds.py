@@ -56,11 +56,11 @@ def in_words(found: Excess) -> str:
 def _hint(intent: Intent, edition: Edition) -> str:
     if edition < max(BOUNDS) and excess(intent, max(BOUNDS)) is None:
         return (
-            "the members can allow it: when all nodes run this release, `comity coalition upgrade` drafts an epoch with"
-            " wider limits; or make it in smaller parts"
+            "the members can allow it: when all nodes run this version of Comity, `comity coalition upgrade` drafts"
+            " an epoch with wider limits; or make it in smaller parts"
         )
     return "make it in smaller parts: fewer assets or partitions in one step"
 
 
 def upgrade_hint(coalition: str) -> str:
-    return f"when all of its nodes run this release: comity coalition upgrade --coalition {word(coalition)}"
+    return f"when all of its nodes run this version of Comity: comity coalition upgrade --coalition {word(coalition)}"

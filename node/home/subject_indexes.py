@@ -137,5 +137,5 @@ def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
     if len(hashes) > LISTED_MAX * LISTED_BYTES:
         raise ConfigError(f"it has more than {LISTED_MAX} entries")
     if in_any_spelling and hashes and not heading.spellings:
-        raise ConfigError("an earlier release made it, so it would miss an id in another spelling")
+        raise ConfigError("an earlier version of Comity made it, so it would miss an id in another spelling")
     return ListedValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))

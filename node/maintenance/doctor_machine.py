@@ -236,7 +236,7 @@ def _schema_of(path: Path) -> DoctorFinding:
         return wrong("store", f"{path} is not a store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
     schema = str(found.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
-        said = f"it has schema {schema}, and this release reads 1 to {SCHEMA}"
+        said = f"it has schema {schema}, and this version of Comity reads 1 to {SCHEMA}"
         said += ". Install a newer one from Comity's source folder"
         return wrong("store", said, "pip install --upgrade '/path/to/comity[node]'")
     ended = "it was not closed, and the next start finishes that" if unfinished else "it was closed"

@@ -113,8 +113,8 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "store_upgrading",
             "info",
             "store percent",
-            "The node upgrades the store of an older release. It logs this at the start, every five seconds, and at"
-            " the end.",
+            "The node upgrades the store of an older version of Comity. It logs this at the start, every five"
+            " seconds, and at the end.",
         ),
         LogEvent(
             "store_made_anew",

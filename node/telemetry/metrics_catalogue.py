@@ -138,8 +138,8 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
                 "kind": "`ask`, `cosign`, `feed`, `fetch`, `head`, `offer` or `unknown`",
                 "result": "`answered`, `unreadable` or `failed`",
             },
-            trouble="`unreadable` grows (a peer is hostile, or runs another release), or `failed` grows (a defect in "
-            "this node).",
+            trouble="`unreadable` grows (a peer is hostile, or runs another version of Comity), or `failed` grows "
+            "(a defect in this node).",
         ),
         Metric(
             "comity_peer_bytes_total",
@@ -164,7 +164,8 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
             "comity_records_rejected_total",
             "Records that failed verification.",
             {"reason": "the code of the failure, or `malformed`"},
-            trouble="It grows: a peer is hostile, or runs another release. The log event is `records_rejected`.",
+            trouble="It grows: a peer is hostile, or runs another version of Comity. The log event is "
+            "`records_rejected`.",
         ),
         Metric(
             "comity_records_parked_total",
@@ -272,7 +273,7 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
             {"kind": "`agent`, `automation` or `person`"},
             trouble="It is less than two weeks away. Run `comity node doctor`.",
         ),
-        Metric("comity_info", "Always 1.", {"version": "the release of Comity"}),
+        Metric("comity_info", "Always 1.", {"version": "the version of Comity"}),
     ),
 }
 """The metrics, by the heading under which the manual lists them."""

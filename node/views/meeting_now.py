@@ -75,7 +75,7 @@ class Sight:
         if missing and self._own not in self.dialable and self._connected:
             said.append(
                 f"no relay connects this node with {listed(missing)}. A node there is down, reaches no relay, or runs"
-                " a release that knows no relay"
+                " a version of Comity that knows no relay"
             )
         blocked = (self.published & with_address(self.addresses)) - self.dialable
         said += [
@@ -128,8 +128,8 @@ class Sight:
             else set[str]().union(*self._always.apart) & self.earlier
         )
         return (
-            f"{said}, and the release of {listed(needed)} knows no relay. Install this release there, or give all but"
-            " one member an address"
+            f"{said}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
+            " give all but one member an address"
         )
 
     def _has_voted(self, member: str, since: int) -> bool:

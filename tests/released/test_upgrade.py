@@ -163,7 +163,7 @@ def prove_two_histories(by: Organization, against: Organization) -> bytes:
 def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
     """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
     problems = AuditClient(NodeClient.of_home(new.home, "reader")).checkpoint()["problems"]
-    assert problems[f"{old.member}/node/n1"] == "its node runs a release that cosigns nothing"
+    assert problems[f"{old.member}/node/n1"] == "its node runs a version of Comity that cosigns nothing"
     assert sql(Home(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof) == [(1,)]
     assert all(each["counted"] for each in old.comity("node", "status")["members"])
     lines = [json.loads(line) for line in old.log.read_text().splitlines()]

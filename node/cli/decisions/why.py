@@ -151,7 +151,9 @@ def _about_subject(at: Here, subject: str, what: str) -> None:
 def _ask(at: Here, what: str, column: str) -> Reasons:
     found = at.hand().reader().why(what, column)
     if column and not found["column"]:
-        raise ConfigError(f"the node runs an earlier release. Restart it, or ask for {what}.{column}")
+        raise ConfigError(
+            f"the node runs an earlier version of Comity. Restart it, or ask for {what}.{column}"
+        )
     return found
 
 

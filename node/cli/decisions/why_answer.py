@@ -69,7 +69,7 @@ def first_line(answers: Sequence[Reasons]) -> str:
     """Answer the question in one line, from the answers of one coalition or of several."""
     found = answers[0]
     if any("realm" not in each for each in answers):
-        return "The node runs an earlier release. Restart it to get the answer in one line."
+        return "The node runs an earlier version of Comity. Restart it to get the answer in one line."
     if found["what"] != "asset":
         return _of_steps(answers)
     if column := next((each["column"] for each in answers if each["column"]), ""):

@@ -146,9 +146,9 @@ def upgrade(
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a configuration version (epoch) that uses the newest judgement rules of this release.
+    """Draft a configuration version (epoch) that uses the newest judgement rules of this version of Comity.
 
-    First install this release on the nodes of all members: an older node cannot vote under the new configuration
+    First install this version of Comity on all nodes: an older node cannot vote under the new configuration
     version. Until then all nodes judge by the old rules, and no vote is lost. The draft says what the new rules change.
 
     With --ballots, this is the last configuration version that needs all signatures. After it, a quorum of the

@@ -40,11 +40,13 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     if after.ballot_keys and not before.ballot_keys:
         members = ", ".join(member.id for member in after.members)
         said.append(
-            f"Install this release on all nodes first ({members}): an older node stays at epoch "
+            f"Install this version of Comity on all nodes first ({members}): an older node stays at epoch "
             f"{file.epochs[-1].header.number}, and its votes do not count any more."
         )
     elif after.engines != before.engines:
-        said.append("Install this release on all nodes first: an older node cannot vote under the new rules.")
+        said.append(
+            "Install this version of Comity on all nodes first: an older node cannot vote under the new rules."
+        )
     elif renewals := _renewals(hand, file, before, after):
         said += ["No node has to be upgraded.", *renewals]
     else:

@@ -211,7 +211,7 @@ def _checked(
         f"it does not admit {own.member} as on its card": own.entry().member() not in body.members,
         f"{own.member} is a member already": own.member in file.in_force,
         "some of its rules are missing": bodies_missing(file, draft),
-        "it needs another release of Comity": not any(engine in ENGINES for engine in body.engines),
+        "it needs another version of Comity": not any(engine in ENGINES for engine in body.engines),
     }
     for problem in (text for text, is_found in problems.items() if is_found):
         raise ConfigError(f"the inviter's draft was not signed, because {problem}")
@@ -312,7 +312,7 @@ class _Visit:
                 raise _expired(self.code)
             case _:
                 raise ConfigError(
-                    "the inviter's node does not understand this one. Install the same release on both"
+                    "the inviter's node does not understand this one. Install the same version of Comity on both"
                 )
 
 

@@ -36,8 +36,8 @@ from comity.node.cli.terminal.words import counted, when
 from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (
-    f"The page is unchecked: this report has the form of an earlier release. Do not rely on {PAGE}, or on the column"
-    " `text` of the tables. It may lack rows of copies and answers. Ask for a new report."
+    f"The page is unchecked: this report has the form of an earlier version of Comity. Do not rely on {PAGE},"
+    " or on the column `text` of the tables. It may lack rows of copies and answers. Ask for a new report."
 )
 
 
@@ -191,7 +191,7 @@ def _say_checked(out: Console, checked: Checked) -> None:
         )
     if checked.verdict is None:
         out.print(
-            "This report is of an earlier release. It has no log, so nothing proves that it is complete."
+            "This report is of an earlier version of Comity. It has no log, so nothing proves that it is complete."
         )
     if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
         out.print(f"By the word of {checked.audit.member}:")

@@ -102,7 +102,8 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
         raise Refused(
             "store_not_sealing",
             f"policy seals {named_here(core, asset)}, and this step would write it in clear",
-            hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a release that knows sealing",
+            hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a version of Comity that"
+            " knows sealing",
         )
     for holder in (each for each, _, _ in permits if not each.is_alone and governs(each, asset)):
         if holder.holdings.edition < Edition.FOURTH:

@@ -115,6 +115,9 @@ def test_earlier_releases_use_no_relay() -> None:
     assert (one["cannot_meet"], one["quorum_reachable"]) == ([[B, C], [B, D]], True)
     two = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")
     assert not two["quorum_reachable"]
-    assert f"the release of {B} and {C} knows no relay" in two["undecidable"]
-    assert f"the release of {A} knows no relay" in seen_by(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
+    assert f"the version of Comity at {B} and {C} knows no relay" in two["undecidable"]
+    assert (
+        f"the version of Comity at {A} knows no relay"
+        in seen_by(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
+    )
     assert f"no relay connects this node with {D}." in seen_by(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]
