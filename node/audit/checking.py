@@ -18,8 +18,7 @@ import msgspec
 
 from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit import first_form
-from comity.node.audit import matters as found
+from comity.node.audit import first_form, matters
 from comity.node.audit.bundling import Held
 from comity.node.audit.completeness import derive
 from comity.node.audit.coverage import NAMED_MAX
@@ -185,7 +184,7 @@ class _Checking:
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
         self._name, self._held, self._targets = "", Held(), list[Stored]()
-        self._about = self._against = found.by_subject(())
+        self._about = self._against = matters.by_subject(())
         self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
         self._findings = Findings(self._past, self._against)
         self.result.notes |= dict.fromkeys([first_form.NOTE] if audit.v == 1 else [])
@@ -233,14 +232,16 @@ class _Checking:
     def _take(self, rows: list[Row], derived: list[Row]) -> list[Row]:
         """Find each row among those that follow from the records. Returns the others."""
         expected: dict[tuple[str, str, str], list[Row]] = {}
-        for each in derived:
-            expected.setdefault(row_key(each), []).append(each)
+        for expected_row in derived:
+            expected.setdefault(row_key(expected_row), []).append(expected_row)
         for row in rows:
             same = [
-                finished(msgspec.structs.replace(each), rows[0].bundle, row.rows_withheld)
-                for each in expected.get(row_key(row), ())
+                finished(msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld)
+                for candidate in expected.get(row_key(row), ())
             ]
-            differences = [_differences(row, each) for each in same] or [["asset, decision or answer"]]
+            differences = [_differences(row, candidate) for candidate in same] or [
+                ["asset, decision or answer"]
+            ]
             fields = min(differences, key=len)
             if facts := [name for name in fields if name != "text" or self.result.audit.is_derived]:
                 raise wrong(
@@ -250,19 +251,19 @@ class _Checking:
             del expected[row_key(row)][differences.index(fields)]
             self.result.reworded.update((CSV, LINES) if fields else ())
             self.result.totals[row.outcome] += 1
-        return [each for left in expected.values() for each in left]
+        return [row for left in expected.values() for row in left]
 
     def _matter(self, row: Row) -> Matter:
-        root = self._held.get(found.id_of(row.record))
+        root = self._held.get(matters.id_of(row.record))
         if root is not None and root.header.kind == "intent":
-            return found.request(root, self._about, self._against, self._held.get)
-        if root is None or not found.is_about_copies(root):
+            return matters.request(root, self._about, self._against, self._held.get)
+        if root is None or not matters.is_about_copies(root):
             raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
-        wanted = found.id_of(row.versions[0]) if row.versions else b""
-        version = next((each for each in self._targets if each.id == wanted), None)
-        if not found.can_know(root, version, self._held.get):
+        wanted = matters.id_of(row.versions[0]) if row.versions else b""
+        version = next((target for target in self._targets if target.id == wanted), None)
+        if not matters.can_know(root, version, self._held.get):
             raise wrong(f"the record {row.record[:16]} is not by the writer of the version that it names")
-        return found.copy(root, version, self._against, self._held.get)
+        return matters.copy(root, version, self._against, self._held.get)
 
     def _open(self, name: str) -> None:
         self._name, self._targets, result = name, list[Stored](), self.result
@@ -286,9 +287,9 @@ class _Checking:
             if self._files.get(path) != sha256(data).hex():
                 raise wrong(f"{path} is not the text that the bundles hold")
             self.derived_files.add(path)
-        self._about = found.by_subject(self._targets)
+        self._about = matters.by_subject(self._targets)
         adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))
-        self._against = found.by_subject(
+        self._against = matters.by_subject(
             {record.id: record for record in (*adverse, *self._taken_back)}.values()
         )
         self._findings = Findings(self._past, self._against)

@@ -62,13 +62,13 @@ class Coverage(msgspec.Struct, kw_only=True):
         return f"{own}.{others}"
 
 
-def check_own(found: Coverage, store: History, since: int, pruned: int, numbers: range) -> None:
+def check_own(coverage: Coverage, store: History, since: int, pruned: int, numbers: range) -> None:
     """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
     for count, before, after in store.gaps(numbers):
         begin, end = (each.header.at if each is not None else 0 for each in (before, after))
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
         if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
-            found.add(
+            coverage.add(
                 f"The store lacks {count} of the records that this node signed"
                 f" after {_described(store, before)} and before {_described(store, after)}."
             )

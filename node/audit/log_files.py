@@ -165,9 +165,9 @@ class Keys:
             own = cosigner(signed.certificate.node, signed.certificate.key)
             times = ((key, note.cosignature(key)) for key in (own, *self._witnesses))
             marks = (
-                Mark(place, said[0], None if key is own else key, self.members.get(key, ""))
-                for key, said in times
-                if said
+                Mark(place, signed_at[0], None if key is own else key, self.members.get(key, ""))
+                for key, signed_at in times
+                if signed_at
             )
             yield signed, [each for each in marks if has_form(each.at, Timestamp)]
 

@@ -53,15 +53,15 @@ class LogWriter:
     """
 
     def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: Told) -> None:
-        question, found = audit.question, audit.coverage
+        question, coverage = audit.question, audit.coverage
         self._audit, self._earlier, self._rules_at = audit, earlier, 0
-        self._given, self._question, self._found, self._told = given, question, found, told
+        self._given, self._question, self._found, self._told = given, question, coverage, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
         self.scan = scan = (PeriodScan if earlier else Scan)(store, since, before)
         self._certificates = store.governance("node_certificate")
         node, wanted = given.hand.config().node, list[tuple[int, bytes]]()
         keys, begun = {key_id(e.body.key) for e in self._certificates if e.body.node == node}, set[bytes]()
-        for record, header, place, is_numbered in scan.records(found.add, told):
+        for record, header, place, is_numbered in scan.records(coverage.add, told):
             kind, is_in_period = header.kind, since <= header.at < before
             if is_of_timeline(kind, header.subject):
                 self._rules_at = max(self._rules_at, place or 0 if kind in ("epoch", "owner_policy") else 0)
@@ -70,7 +70,7 @@ class LogWriter:
             # A record that came back from a partner may be no leaf, unless its key had begun a log here.
             is_due = is_numbered or "logged" in KINDS[kind].traits or header.key in begun
             if scan.logs and place is None and is_due:
-                found.add(f"The log lacks {header.named(record)}, which the store holds.")
+                coverage.add(f"The log lacks {header.named(record)}, which the store holds.")
             if header.coalition != store.coalition:
                 continue
             # This scan has not seen the older intents.
@@ -88,12 +88,12 @@ class LogWriter:
         self._prunings = Prunings(controls_among(self._records, given.past))
         self.pruned = self._prunings.before if scan.logs else store.pruned_before()
         if scan.is_set_back:
-            found.add(
+            coverage.add(
                 "The node has signed a checkpoint that its store does not lead to: its disk was set back."
                 " Stop the node, and run `comity key renew --organization-key FILE`."
             )
         told("looking for gaps among the node's own records", 0, 0)
-        check_own(found, store, since, self.pruned, scan.numbers)
+        check_own(coverage, store, since, self.pruned, scan.numbers)
 
     def write(self, folder: Path, asked: Checkpointed, *, with_headers: bool) -> None:
         """Write the folder `log`, and describe it in the statement."""

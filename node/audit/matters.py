@@ -70,8 +70,10 @@ def request(intent: Stored, about: About, against: About, find: Find) -> Matter:
     return Matter(intent, found)
 
 
-def is_answer(said: Stored) -> bool:
-    return said.body.claim in ("approval", DECLINED) and not said.kind.is_adverse(said.header.outcome)
+def is_answer(observation: Stored) -> bool:
+    return observation.body.claim in ("approval", DECLINED) and not observation.kind.is_adverse(
+        observation.header.outcome
+    )
 
 
 def _was_asked(vote: Stored, intent: Stored, find: Find) -> bool:

@@ -161,7 +161,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
     yield "<h2>Purposes and requesters</h2>"
-    yield from (_counted(tally, each) for each in TOTALS)
+    yield from (_counted(tally, total) for total in TOTALS)
 
 
 def _counted(tally: Tally, demand: Demand) -> str:

@@ -136,7 +136,9 @@ class Writer:
             self.past.find = find
 
     def _write_rules(self, records: Iterable[Stored]) -> None:
-        new = [each for each in records if each.header.kind in RULE_KINDS and each.id not in self._rules]
+        new = [
+            record for record in records if record.header.kind in RULE_KINDS and record.id not in self._rules
+        ]
         self._rules.update(each.id for each in new)
         for name, data in rule_files(new):
             (self.folder / name).write_bytes(data)

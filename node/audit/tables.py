@@ -55,20 +55,20 @@ def row_key(row: Row) -> tuple[str, str, str]:
 
 def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
     """The texts of the taxonomies and policies among some records, each with its path."""
-    for each in records:
-        if each.header.kind in RULE_KINDS:
-            name, value = _rule_name(each.header.kind, each.header.body.digest), plain(each.body)
+    for record in records:
+        if record.header.kind in RULE_KINDS:
+            name, value = _rule_name(record.header.kind, record.header.body.digest), plain(record.body)
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
-            for entry in value["assets"] if each.header.kind == "policy" else ():
+            for entry in value["assets"] if record.header.kind == "policy" else ():
                 # Reports of earlier releases are compared with this text, and their entries lack this key.
                 if not entry["column_classes"]:
                     del entry["column_classes"]
-            for entry in value["releases"] if each.header.kind == "policy" else ():
+            for entry in value["releases"] if record.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
-            value = {key: said for key, said in value.items() if said or key not in ("recognises", "sealed")}
-            value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
+            value = {key: part for key, part in value.items() if part or key not in ("recognises", "sealed")}
+            value |= {"published_by": record.header.member} if record.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 
 

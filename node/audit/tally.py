@@ -23,7 +23,9 @@ class Tally:
     def __init__(self, question: Question) -> None:
         self.template = templates().get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
-        self.groups = {(each.by, each.outcomes): Counter[tuple[str, ...]]() for each in demands if each.by}
+        self.groups = {
+            (demand.by, demand.outcomes): Counter[tuple[str, ...]]() for demand in demands if demand.by
+        }
         self.days = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
@@ -49,10 +51,10 @@ class Tally:
             kept.append(row)
 
     def totals(self) -> dict[str, int]:
-        found = Counter[str]()
+        counts = Counter[str]()
         for (_, outcome), count in self.days.items():
-            found[outcome] += count
-        return {outcome: found[outcome] for outcome in OUTCOMES if found[outcome]}
+            counts[outcome] += count
+        return {outcome: counts[outcome] for outcome in OUTCOMES if counts[outcome]}
 
     def shown(self) -> list[Row]:
         """The rows of the page. If there are too many, plain permits are left out first."""

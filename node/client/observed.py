@@ -46,7 +46,7 @@ class Observed:
             rule
             for rule in self.patterns
             if (bare := _bare(rule)) in governed
-            or any(patterns_overlap(bare, each) for each in (governed if "*" in bare else wild))
+            or any(patterns_overlap(bare, pattern) for pattern in (governed if "*" in bare else wild))
         )
         others = {each for each in self.patterns if not _ends(each)}.difference(named)
         return () if all(map(_ends, named)) else named, len(others)

@@ -125,7 +125,7 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def classed(self) -> tuple[ColumnClass, ...]:
         if isinstance(self.columns, dict):
             return tuple(ColumnClass(column_spelled(name), kind) for name, kind in self.columns.items())
-        return tuple(ColumnClass(column_spelled(each.name), each.column_class) for each in self.columns)
+        return tuple(ColumnClass(column_spelled(column.name), column.column_class) for column in self.columns)
 
 
 class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

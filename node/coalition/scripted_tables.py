@@ -54,7 +54,7 @@ def _tables_in(path: Path) -> Iterator[MadeTable]:
         for item in block.items:
             match item.context_expr:
                 case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
-                    named = {each.arg: _assets(each.value, values) for each in keywords}
+                    named = {keyword.arg: _assets(keyword.value, values) for keyword in keywords}
                     for asset in named.get("outputs", ()):
                         yield MadeTable(asset, mentioned=mentioned, parents=named.get("inputs", ()))
                 case _:

@@ -213,7 +213,7 @@ def claimed_outputs(
         columns = list(map(column_as_written, permitted.columns_kept()))
         keys = b"".join(sorted(permitted.keys_withheld()))
         obligations = [
-            each for each in keyed_obligations(permitted) if not keys or each.code != WITHOUT_CLASS
+            term for term in keyed_obligations(permitted) if not keys or term.code != WITHOUT_CLASS
         ]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
         copied = [column_as_written(name) for note in group.column_notes for name in note.copy_of]

@@ -72,7 +72,7 @@ def follow_audit_mode(core: Core, governed: Mapping[str, Any] | None = None) -> 
     state = (
         wish,
         core.clock.now() // DAY_S,
-        [(each.holdings.epoch.number, len(each.policies)) for each in cores],
+        [(core.holdings.epoch.number, len(core.policies)) for core in cores],
     )
     if governed is None and state == own.followed:
         return

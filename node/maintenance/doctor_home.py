@@ -329,9 +329,9 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
         )
         return
     listed, known = (", ".join(each.hex()[:16] for each in engines) for engines in (accepted, ENGINES))
-    said = f"this version of Comity judges by the engines {known}; accepted are {listed}: its votes do not count."
-    said += " Install a version with an accepted engine, from Comity's source folder"
-    yield wrong("engine", said, "pip install '/path/to/comity[node]'")
+    problem = f"this version of Comity judges by the engines {known}; accepted are {listed}: its votes do not count."
+    problem += " Install a version with an accepted engine, from Comity's source folder"
+    yield wrong("engine", problem, "pip install '/path/to/comity[node]'")
 
 
 def policies(examined: Examination) -> Iterator[DoctorFinding]:

@@ -224,21 +224,21 @@ def _schema_of(path: Path) -> DoctorFinding:
     try:
         found = _facts(path)
     except sqlite3.Error as exc:
-        said = (
+        problem = (
             f"{path}: {exc}. If you have a backup, use `comity node restore` (docs/recovery.md#restore)."
             " Only if you have none, move the store away with the command below: the node"
             " then starts with an empty store, and records that no partner holds are lost"
         )
-        return wrong("store", said, f"mv {word(path)} {word(f'{path}.damaged')}")
+        return wrong("store", problem, f"mv {word(path)} {word(f'{path}.damaged')}")
     if not found and unfinished:
         return not_tried("store", "it was not closed, and the next start finishes what was written")
     if not found:
         return wrong("store", f"{path} is not a store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
     schema = str(found.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
-        said = f"it has schema {schema}, and this version of Comity reads 1 to {SCHEMA}"
-        said += ". Install a newer one from Comity's source folder"
-        return wrong("store", said, "pip install --upgrade '/path/to/comity[node]'")
+        problem = f"it has schema {schema}, and this version of Comity reads 1 to {SCHEMA}"
+        problem += ". Install a newer one from Comity's source folder"
+        return wrong("store", problem, "pip install --upgrade '/path/to/comity[node]'")
     ended = "it was not closed, and the next start finishes that" if unfinished else "it was closed"
     older = "" if schema == str(SCHEMA) else f"; the next start upgrades it to schema {SCHEMA}"
     return ok("store", f"schema {schema}, {path.stat().st_size // 1_024} KiB; {ended}{older}")

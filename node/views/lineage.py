@@ -282,7 +282,7 @@ def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
         **how,
         "mode": str(permitted.claim.mode),
         "columns_withheld": withheld,
-        "obligations": [plain_term(obligation_form(each)) for each in keyed_obligations(permitted)],
+        "obligations": [plain_term(obligation_form(term)) for term in keyed_obligations(permitted)],
     }
 
 

@@ -68,7 +68,7 @@ def data_written(
     terms = keyed_obligations(permitted) if permitted else []
     names = [column_as_written(name) for table in (*read, data) for name, _ in table.columns]
     named = (
-        name for each in terms if each.code in REPLACEMENTS for name in columns_of(each.parameters, names)
+        name for term in terms if term.code in REPLACEMENTS for name in columns_of(term.parameters, names)
     )
     data = replace(data, replaced=frozenset(named))
     if group.columns:
@@ -83,12 +83,12 @@ def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Seque
 
     A permit for an output without declared columns has only keys. The data that are read give the names.
     """
-    known, found = [name for data in read if data.is_known for name, _ in data.columns], list[str]()
+    known, withheld = [name for data in read if data.is_known for name, _ in data.columns], list[str]()
     for core, each in permits:
-        found += each.columns_withheld(core.holdings.get)
+        withheld += each.columns_withheld(core.holdings.get)
         if keys := each.keys_withheld():
-            found += (name for name in known if keys & keys_of(name) and each.classes_withholding(name))
-    return list(dict.fromkeys(found))
+            withheld += (name for name in known if keys & keys_of(name) and each.classes_withholding(name))
+    return list(dict.fromkeys(withheld))
 
 
 def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:

@@ -144,7 +144,9 @@ class LakeOutput:
             raise unwritable(NOT_ENFORCEABLE, "a merge under a flag needs a table that can be read twice")
         old = lake.table(keys)
         for flag, name in (
-            (each, name) for each in changes_in(flags, seen.names) for name in named(seen.names, each.column)
+            (change, name)
+            for change in changes_in(flags, seen.names)
+            for name in named(seen.names, change.column)
         ):
             for new in seen.parts(list(dict.fromkeys([*keys, name]))):
                 rows = (

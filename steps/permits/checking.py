@@ -156,7 +156,9 @@ def _require_changed(result: Result, allowed: Mapping[str, str], permitted: Perm
         require_classes(
             names, permitted, "the stored table", "let the IO manager replace the table, or use partitions"
         )
-        for change in (each for each in changes_in(permitted.obligations, names) if each.code in CONDITIONS):
+        for change in (
+            change for change in changes_in(permitted.obligations, names) if change.code in CONDITIONS
+        ):
             _require_shown(
                 change, is_shown=bool(named(allowed, change.column)) and any_case(change.column) not in unlike
             )
@@ -184,10 +186,10 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
             require_columns(result.names, [obliged if result.rows == "written" else kept])
         if (shown := seen.within(allowed)) and (rows := result.too_few(shown)):
             columns = ", ".join(map(repr, shown.grouping))
-            said = (
+            problem = (
                 f"{result.what} has rows that the permit leaves out, by {obliged.code} of {columns}: {rows}"
             )
-            raise unwritable("staged_rows_not_permitted", said, column=shown.column)
+            raise unwritable("staged_rows_not_permitted", problem, column=shown.column)
 
 
 def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:

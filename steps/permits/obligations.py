@@ -137,7 +137,9 @@ def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
     """
     terms = permitted.obligations if counts_persons(permitted) else ()
     persons = person_columns(all_obliged(terms))
-    replaced = {each.column.casefold() for each in changes_in(terms, persons) if each.code not in CONDITIONS}
+    replaced = {
+        change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
+    }
     return [
         each.grouped_by([name])
         for each in all_obliged(permitted.obligations)

@@ -313,7 +313,7 @@ def _keep_large_groups(
         rows: how many rows each row of the table stands for.
     """
     obliged = [each for each in obligations if each.code == MIN_GROUP_ROWS]
-    groups = {each.grouping: _group_codes(table, each.grouping) for each in obliged}
+    groups = {obligation.grouping: _group_codes(table, obligation.grouping) for obligation in obliged}
     persons = {name: _codes(table.column(counted))[0] for name, counted in person_columns(obliged).items()}
     taken: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
     for _ in range(PASSES_MAX):

@@ -113,7 +113,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
             checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
             require_within(checked, permitted)
             terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
-            asked = (column for each in terms for column in columns_of(each.parameters, checked.names))
+            asked = (column for term in terms for column in columns_of(term.parameters, checked.names))
             names = [name for column in asked for name in named(checked.names, column)]
             count, *distinct = checked.counts(names)
         except BaseException:

@@ -161,7 +161,7 @@ def _fitted(
 def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     """The number of values in each column of a table by which a permit leaves out rows."""
     terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
-    asked = [column for each in terms for column in columns_of(each.parameters, table.column_names)]
+    asked = [column for term in terms for column in columns_of(term.parameters, table.column_names)]
     return {name: len(_texts(table, name)) for column in asked for name in named(table.column_names, column)}
 
 

@@ -326,9 +326,9 @@ class MemoryStore:
             if run in (None, row.run) and member in (None, row.member) and row.at >= since
             if partition is None or row.first_partition <= partition <= row.last_partition
         }
-        found = [(each.at, each.id) for each in self._after(places, 0, coalition)]
-        found = sorted(found, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
-        return [each[1] for each in found if before is None or each < before][: None if limit < 0 else limit]
+        pairs = [(row.at, row.id) for row in self._after(places, 0, coalition)]
+        pairs = sorted(pairs, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
+        return [pair[1] for pair in pairs if before is None or pair < before][: None if limit < 0 else limit]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
         rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))

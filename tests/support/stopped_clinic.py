@@ -50,25 +50,29 @@ class Clinic:
 
     home: Home
     first: Path
-    said: Any
+    summary: Any
     refusal: str
 
     def copy(self, place: Path, script: str = "") -> Clinic:
         home = Home(Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}")))
         with closing(sqlite3.connect(home.store)) as store:
             store.executescript(script)
-        return Clinic(home, self.first, self.said, self.refusal)
+        return Clinic(home, self.first, self.summary, self.refusal)
 
     def audit(self, *words: object, status: int = 0) -> tuple[Path, Any]:
         """A new report. `verify` has to say the same of it."""
         out = self.home.path.with_name(f"report{time.monotonic_ns()}")
-        said = comity("audit", "--home", self.home.path, "--out", out, "--json", *words, status=status).json
+        summary = comity(
+            "audit", "--home", self.home.path, "--out", out, "--json", *words, status=status
+        ).json
         checked = comity("verify", out, "--json", status=status).json
         assert [
-            key for key in ("missing", "enforced", "timeline", "log", "headline") if checked[key] != said[key]
+            key
+            for key in ("missing", "enforced", "timeline", "log", "headline")
+            if checked[key] != summary[key]
         ] == []
         assert checked["reworded"] == []
-        return out, said
+        return out, summary
 
     def run(self, **options: Any) -> None:
         """Start the node without its partner, have it sign a checkpoint, and stop it."""
@@ -106,10 +110,10 @@ def stopped_clinic() -> Iterator[Clinic]:
 
             # So that a period can end between the log's beginning and its last cosignature.
             await until(is_later)
-            folder, said = await m.audit()
+            folder, summary = await m.audit()
             await m.north.end()
         ((refusal,),) = sql(m.north.home.store, f"SELECT id FROM records WHERE {REFUSAL}")
-        return Clinic(m.north.home, folder, said, refusal.hex())
+        return Clinic(m.north.home, folder, summary, refusal.hex())
 
     with short_folder() as place:
         with capture_logs():
@@ -117,5 +121,5 @@ def stopped_clinic() -> Iterator[Clinic]:
         yield made
 
 
-def found(said: Any, *words: str) -> bool:
-    return any(all(word in each for word in words) for each in said["missing"])
+def is_missing(summary: Any, *words: str) -> bool:
+    return any(all(word in sentence for word in words) for sentence in summary["missing"])

@@ -155,40 +155,42 @@ def _of_column(verdict: Verdict, column: str) -> str:
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     if not verdict.columns:
         if fate:
-            said = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
+            answer = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
         elif not is_declared:
-            said = (
+            answer = (
                 f"The permit for {asset} has no column {name}: neither the definition nor a policy names it."
             )
         elif verdict.declared:
-            said = f"The permit for {asset} allows the column {name}."
+            answer = f"The permit for {asset} allows the column {name}."
         else:
-            said = (
+            answer = (
                 f"The records of {asset} do not know a column {name}, and the permit has no rule against it."
             )
-        said += f" {_UNSEEN}" if is_written else " No write is recorded."
+        answer += f" {_UNSEEN}" if is_written else " No write is recorded."
     elif fate and verdict.is_checked:
-        said = f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
-        said = _because(said, reasons)
+        answer = (
+            f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
+        )
+        answer = _because(answer, reasons)
     elif fate:
         # No record says whether the step returned a column that its permit drops.
         became = "is withheld" if fate == DROPPED else f"was {fate}"
-        said = _because(f"The column {name} of {asset} {became}", reasons)
+        answer = _because(f"The column {name} of {asset} {became}", reasons)
         is_unread = key not in map(str.casefold, verdict.withheld)
-        said += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
+        answer += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
     elif key in {each.casefold() for each in verdict.columns}:
-        said = f"The column {name} of {asset} was kept."
+        answer = f"The column {name} of {asset} was kept."
     elif copies:
-        said = f"{asset} has no column {name}."
+        answer = f"{asset} has no column {name}."
     else:
         cause = "no rule drops it, so an input lacks it or the step left it out"
         if not verdict.declared and verdict.effects:
             cause = "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else "neither the definition nor a policy names it"
-        said = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
+        answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
     return " ".join(
-        (said, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
+        (answer, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
     )
 
 

@@ -21,8 +21,8 @@ SAID_MAX: Final = 20
 
 
 def rows_in_words(totals: dict[str, int]) -> str:
-    each = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
-    return counted(sum(totals.values()), "row") + (f" ({each})" if each else "")
+    counts = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
+    return counted(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
 
 
 def coverage_value(coverage: Coverage) -> dict[str, Any]:
@@ -59,14 +59,14 @@ def say_coverage(out: Console, audit: Audit, verdict: Verdict | None) -> None:
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
         out.print(coverage.in_words(is_short=bool(audit.log and audit.log.after)))
-    for each in () if verdict else (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
-        out.print(f"  {each}")
+    for gap in () if verdict else (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+        out.print(f"  {gap}")
     for member, why in coverage.unasked.items():
         out.print(f"  {member}: {why}.")
 
 
 def say_members_changed(out: Console, report: Report) -> None:
-    for each in report.members_changed:
-        changes = {"joined": each.joined, "left": each.left, "changed keys": each.new_keys}
-        said = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
-        out.print(f"Since the roots, epoch {each.epoch} ({when(each.drafted)}): {said}")
+    for change in report.members_changed:
+        changes = {"joined": change.joined, "left": change.left, "changed keys": change.new_keys}
+        summary = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
+        out.print(f"Since the roots, epoch {change.epoch} ({when(change.drafted)}): {summary}")

@@ -255,9 +255,9 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
 def _together(commands: Sequence[str]) -> list[str]:
     """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     # The API and --json keep the former name, which programs may compare.
-    each = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
-    names = [command.removeprefix(_END) for command in each if command.startswith(_END)]
-    return [_END + " ".join(names)] if names and len(names) == len(each) else each
+    renamed = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
+    names = [command.removeprefix(_END) for command in renamed if command.startswith(_END)]
+    return [_END + " ".join(names)] if names and len(names) == len(renamed) else renamed
 
 
 def _run_counts(same: Sequence[ObservationEntry]) -> list[int]:

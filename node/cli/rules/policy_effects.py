@@ -28,8 +28,8 @@ def known_assets(at: Here) -> set[str]:
     except (NodeError, ConfigError):
         return set()
     return {
-        *(each["asset"] for row in asked for each in row["assets"]),
-        *(each["asset"] for each in seen["observations"]),
+        *(output["asset"] for row in asked for output in row["assets"]),
+        *(observation["asset"] for observation in seen["observations"]),
         *seen["ungoverned"],
     }
 
@@ -42,7 +42,7 @@ def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
     # No decision is that new, so none is judged again.
     form = DecisionTrialForm(draft, since=INT_MAX)
     try:
-        return [asdict(each) for each in hand.reader().try_decisions(form).outdated]
+        return [asdict(asset) for asset in hand.reader().try_decisions(form).outdated]
     except (NodeError, ConfigError):
         return None
 
@@ -56,18 +56,18 @@ def say_outdated(
             "The node does not answer, so nobody looked for assets with columns that this draft withholds."
         )
         return
-    for each in outdated:
-        if each["columns"]:
+    for asset in outdated:
+        if asset["columns"]:
             out.print(
-                f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
+                f"{asset['asset']} holds columns that this draft withholds: {', '.join(asset['columns'])}"
             )
             out.print(
                 f"  Materialize it again when epoch {epoch} is in force."
                 + " Until then, any copies at partners have them, too." * has_partners
             )
-        if each["members"]:
+        if asset["members"]:
             out.print(
-                f"{each['asset']} was copied for {', '.join(each['members'])}, and this draft does not allow that."
+                f"{asset['asset']} was copied for {', '.join(asset['members'])}, and this draft does not allow that."
             )
             out.print(f"  Remove the copy when epoch {epoch} is in force.")
     if outdated:

@@ -247,7 +247,7 @@ def narrower_claims(
             asset = classes[claim.index].asset
             # A class means something only beside its own state. Every record has to name a list, for withdrawals.
             shared = tuple(
-                each for each in claim.obligations if "class" not in each.parameters or each.code in LISTS
+                term for term in claim.obligations if "class" not in term.parameters or term.code in LISTS
             )
             obligations[asset] = union(obligations.get(asset, ()), shared)
     for each, classes, claims in claimed:

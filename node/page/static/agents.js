@@ -54,7 +54,7 @@ const state = (words) => badge(words === "in force" ? "counts" : "away", words);
 const delegator = (each) => (each.delegators.length ? each.delegators.map((name, i) => [i ? ", under " : "", subject(name)]) : each.member);
 
 function agent(said) {
-  const intents = said.intents.map((each) => [time(each.at), " ", el("a", { href: `#/intent/${each.intent}` }, row(each.assets.map(({ asset }) => codeName(asset)))), `: ${each.standing}`]);
+  const intents = said.intents.map((intent) => [time(intent.at), " ", el("a", { href: `#/intent/${intent.intent}` }, row(intent.assets.map(({ asset }) => codeName(asset)))), `: ${intent.standing}`]);
   return {
     title: "Agent",
     data: said,

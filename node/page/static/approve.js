@@ -117,7 +117,7 @@ function further(body) {
 function output(group, said, all) {
   const classes = (said.data_classes[group.asset] || []).join(", ") || "no data class";
   const inputs = group.inputs ?? [];
-  const parents = (group.parents ?? []).map((each) => [codeName(all[each]?.asset ?? "nothing"), ", which the same step makes"]);
+  const parents = (group.parents ?? []).map((parent) => [codeName(all[parent]?.asset ?? "nothing"), ", which the same step makes"]);
   parents.push(...(group.crossings ?? []).map(crossing));
   const any = inputs.length || parents.length || group.items.some((item) => item.inputs?.length);
   return el(
@@ -134,7 +134,7 @@ function output(group, said, all) {
         list((item.inputs ?? []).map((each) => input(each, said))),
       ]),
     ),
-    el("p", {}, group.columns?.length ? ["columns ", group.columns.map((each, i) => [i ? ", " : "", codeName(each)])] : "no columns are declared"),
+    el("p", {}, group.columns?.length ? ["columns ", group.columns.map((column, i) => [i ? ", " : "", codeName(column)])] : "no columns are declared"),
     group.source ? el("p", {}, "code digest ", id(hex(group.source))) : null,
     list((group.column_notes ?? []).map(columnNote)),
     inputs.length || parents.length ? el("h3", {}, "From") : null,
@@ -147,8 +147,8 @@ function output(group, said, all) {
 const columnNote = ({ name, classes, sources, copy_of }) => [
   "column ",
   codeName(name),
-  (classes ?? []).map((each) => [", classed ", codeName(each)]),
-  (sources ?? []).map((each) => [", made from ", codeName(each)]),
+  (classes ?? []).map((columnClass) => [", classed ", codeName(columnClass)]),
+  (sources ?? []).map((source) => [", made from ", codeName(source)]),
   (copy_of ?? []).map((source) => [", holds the values of ", codeName(source)]),
 ];
 

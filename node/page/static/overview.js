@@ -47,7 +47,7 @@ export async function overview(key) {
       section(
         "assets",
         "Your data sets",
-        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([each, count]) => [codeName(each), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
+        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
         rows("assets", "Data sets", ["Data set", "Class", "Personal or classed columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
         said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last partition if a data set has partitions. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
       ),
@@ -75,7 +75,7 @@ function columns({ classed, guessed, columns: count }) {
 function health({ coalitions, audit_mode: patterns }) {
   const problems = [...new Set(coalitions.flatMap((each) => each.problems))];
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => `${problem}.`))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
     patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end ASSET"), " enforces them.") : null,
     el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its disk, keys and settings."),
   ];

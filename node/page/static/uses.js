@@ -29,7 +29,7 @@ export async function uses(rest) {
       list([...grouped(said.copies, (each) => each.to)].map(copied), { id: "copies" }),
       more(said.copies_more),
       said.looks.length ? el("h2", {}, "People who viewed its rows") : null,
-      list(said.looks.map((each) => [subject(each.who), ` looked at version ${each.generation}`, each.partition ? [" of the partition ", codeName(each.partition)] : null, ", ", time(each.at)]), { id: "looks" }),
+      list(said.looks.map((look) => [subject(look.who), ` looked at version ${look.generation}`, look.partition ? [" of the partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: "looks" }),
       more(said.looks_more),
       said.made.length ? el("h2", {}, "Made from it") : null,
       list(said.made.map((each) => [own(each.asset), each.member === said.member ? null : ` of ${each.member}`, `, last `, time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: "made" }),

@@ -156,7 +156,7 @@ function decision(made, said, i, open) {
         output.partition ? [" partition ", codeName(output.partition)] : null,
         ": ",
         output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : "all columns but those of a withheld class",
-        output.obligations.map((each, j) => term(each, said.codes, ["obligation"], "on the condition", `o-${i}-${j}-${output.asset}`)),
+        output.obligations.map((obligation, j) => term(obligation, said.codes, ["obligation"], "on the condition", `o-${i}-${j}-${output.asset}`)),
       ),
     ),
     el("h3", {}, "Vote by vote"),
@@ -207,7 +207,7 @@ export async function people() {
               : el("strong", {}, said.reachable < said.quorum ? "Nothing can be decided now. It goes on by itself when enough organizations are back." : "Nothing can be decided now, because not all votes count."),
       ),
       said.meeting.map((sentence) => el("p", {}, `Connections: ${sentence}.`)),
-      said.coalitions_out.map((each) => el("p", { class: "problem" }, "Your node takes no part in the coalition ", codeName(each.name), ` now: ${each.problem}.`)),
+      said.coalitions_out.map((coalition) => el("p", { class: "problem" }, "Your node takes no part in the coalition ", codeName(coalition.name), ` now: ${coalition.problem}.`)),
       said.members.map((member) =>
         el(
           "article",

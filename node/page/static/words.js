@@ -59,8 +59,8 @@ export function because(asked) {
   const told = causes.filter((each) => over || each.code === "approval_declined");
   const missing = over ? [] : needs.filter((each) => each.code !== "approval");
   const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", codeName(role)]);
-  const said = (each) => each.code === "approval_declined" ? declined(each.parameters) : each.message || (each.rule ? ["the rule ", codeName(each.rule), " says ", codeName(each.code)] : codeName(each.code));
-  return list([...told.map(said), ...approvals, ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", each.code === "code_review" ? review(said(each)) : said(each)])], { class: "because" });
+  const sentence = (cause) => cause.code === "approval_declined" ? declined(cause.parameters) : cause.message || (cause.rule ? ["the rule ", codeName(cause.rule), " says ", codeName(cause.code)] : codeName(cause.code));
+  return list([...told.map(sentence), ...approvals, ...missing.map((need) => [need.code.startsWith("copy_") ? "" : "needed: ", need.code === "code_review" ? review(sentence(need)) : sentence(need)])], { class: "because" });
 }
 
 /** The need of a review. Its sentence ends with the command, if somebody can review. */
@@ -127,7 +127,7 @@ function plain(said) {
 export function terms(causes, needs, codes, key, open = true) {
   return [
     // A rule that restricts is no reason why something waits.
-    causes.map((each, i) => term(each, codes, ["cause", "node"], open && each.mode === "restrict" ? "also restricted:" : "because", `${key}-c${i}`, open)),
+    causes.map((cause, i) => term(cause, codes, ["cause", "node"], open && cause.mode === "restrict" ? "also restricted:" : "because", `${key}-c${i}`, open)),
     needs.map((each, i) => [
       term(each, codes, ["need", "node"], open ? "needs" : "needed", `${key}-n${i}`, open),
       open && each.deed && !each.deed.startsWith("comity ") ? el("p", { class: "deed" }, each.deed) : null,

@@ -25,20 +25,20 @@ from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
 from command_line import comity
 from older_stores import make_older, sql
-from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, found
+from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing
 from world import SOUTH
 
 
 def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
-    log = clinic.said["log"]
-    assert (clinic.said["enforced"], log["exceptions"], log["shows"], log["unwitnessed"]) == (
+    log = clinic.summary["log"]
+    assert (clinic.summary["enforced"], log["exceptions"], log["shows"], log["unwitnessed"]) == (
         True,
         [],
         "rows",
         0,
     )
     assert [each["member"] for each in log["witnesses"]] == [SOUTH]
-    assert "log_begins" in [each["what"] for each in clinic.said["timeline"]]
+    assert "log_begins" in [event["what"] for event in clinic.summary["timeline"]]
     note = parse_note((clinic.first / "log/1.checkpoint").read_bytes())
     assert note.is_signed_by(parse_verifier((clinic.first / "log/1.vkey").read_text().strip()))
     assert note.cosignature(parse_verifier(log["witnesses"][0]["key"]))[0] == log["witnesses"][0]["until"]
@@ -92,7 +92,7 @@ def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
 def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, script, words, has_row) -> None:
     copy = clinic.copy(place, script.replace("4e9", "4000000000"))
     folder, said = copy.audit("--since", date_of(int(time.time()) - 3_600), status=1)
-    assert found(said, words, clinic.refusal), said["missing"]
+    assert is_missing(said, words, clinic.refusal), said["missing"]
     assert ("refuse" in [row["outcome"] for row in rows_of(folder)]) == has_row
 
 
@@ -111,7 +111,7 @@ def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, scri
     ids=["renumbered", "cut", "no log", "set back", "notes"],
 )
 def test_a_changed_log_is_a_finding(clinic: Clinic, place: Path, script: str, words: str) -> None:
-    assert found(clinic.copy(place, script).audit(status=1)[1], words)
+    assert is_missing(clinic.copy(place, script).audit(status=1)[1], words)
 
 
 def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
@@ -121,17 +121,19 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
     folder, said = copy.audit()
     assert (said["enforced"], said["log"]["witnesses"]) == (False, [])
     after = comity("verify", folder, "--after", clinic.first, "--json", status=1).json
-    assert found(after, "No signed record explains")
-    assert found(after, f"Removed or changed: refusal {clinic.refusal}")
+    assert is_missing(after, "No signed record explains")
+    assert is_missing(after, f"Removed or changed: refusal {clinic.refusal}")
     # The node signs a history without the refusal.
     copy = clinic.copy(place, REMOVE + UNSIGN)
     copy.run()
     unsigned, (forked, _) = folder, copy.audit()
-    assert found(comity("verify", forked, "--after", clinic.first, "--json", status=1).json, "two histories")
+    assert is_missing(
+        comity("verify", forked, "--after", clinic.first, "--json", status=1).json, "two histories"
+    )
     shorter, _ = clinic.copy(
         place, CUT + UNSIGN + "DELETE FROM leaves WHERE position = (SELECT max(position) FROM leaves)"
     ).audit(status=1)
-    assert found(comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power cut")
+    assert is_missing(comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power cut")
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
@@ -141,7 +143,7 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
         patched.setattr(
             report.found, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
         )
-        assert found(copy.audit(status=1)[1], "No row shows refusal", clinic.refusal)
+        assert is_missing(copy.audit(status=1)[1], "No row shows refusal", clinic.refusal)
     folder, _ = copy.audit()
     line = (folder / "log/headers").read_text().splitlines()[-1]
     for name, old, new, words in (
@@ -150,7 +152,7 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
         ("statement.json", '"log/1.bundle"\n', "", "The timeline lacks"),
     ):
         changed = signed_again(folder, copy, name, old, new)
-        assert found(comity("verify", changed, "--json", status=1).json, words)
+        assert is_missing(comity("verify", changed, "--json", status=1).json, words)
 
 
 def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path, monkeypatch) -> None:
@@ -187,7 +189,7 @@ def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, plac
     assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
     assert "name the later report first" in comity("verify", clinic.first, "--after", folder, status=2).errors
     copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL}")
-    assert found(copy.audit("--since", date_of(later - 60), status=1)[1], clinic.refusal)
+    assert is_missing(copy.audit("--since", date_of(later - 60), status=1)[1], clinic.refusal)
 
 
 def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(clinic: Clinic, place: Path) -> None:
@@ -197,10 +199,10 @@ def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(clinic: C
     folder, said = copy.audit()
     assert len(said["log"]["logs"]) == 2
     assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
-    assert found(
+    assert is_missing(
         copy.copy(place, "DELETE FROM logs WHERE first = 0").audit(status=1)[1], "that log is missing"
     )
-    assert found(
+    assert is_missing(
         copy.copy(place, f"{REMOVE} {UNSIGN} UPDATE logs SET first = max(first - 1, 0)").audit(status=1)[1],
         "it continues",
     )
@@ -230,14 +232,14 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
     later = int(time.time()) + 86_400
     monkeypatch.setattr(sources, "now", lambda: later)
     since = ("--since", date_of(later - 60))
-    assert found(
+    assert is_missing(
         pruned.copy(place, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
         "More records",
     )
     # A pruned record is put back, so that the count is right again.
     back = f"ATTACH '{whole.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE {REFUSAL}"
     swapped = pruned.copy(place, f"DELETE FROM records WHERE {mode}; {back}")
-    assert found(swapped.audit(*since, status=1)[1], "may be changes of control")
+    assert is_missing(swapped.audit(*since, status=1)[1], "may be changes of control")
 
 
 def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: Clinic, place: Path) -> None:
@@ -251,7 +253,7 @@ def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: Clinic, 
     folder, said = copy.audit()
     assert "restore" in [each["what"] for each in said["timeline"]]
     after = comity("verify", folder, "--after", earlier, "--json", status=1).json
-    assert (after["continues"], found(after, "A signed restore explains")) == (False, True)
+    assert (after["continues"], is_missing(after, "A signed restore explains")) == (False, True)
 
 
 def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Path) -> None:
@@ -274,7 +276,7 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
 
 
 def test_a_store_of_an_earlier_release_has_no_log(clinic: Clinic, place: Path) -> None:
-    assert found(clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing")
+    assert is_missing(clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing")
     copy = clinic.copy(place)
     make_older(copy.home.store, 5)
     folder, said = copy.audit()
@@ -286,7 +288,7 @@ def test_a_store_of_an_earlier_release_has_no_log(clinic: Clinic, place: Path) -
 def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
     clinic: Clinic, place: Path, monkeypatch
 ) -> None:
-    last, later = clinic.said["log"]["witnesses"][0]["until"], int(time.time()) + 60
+    last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
     monkeypatch.setattr(sources, "now", lambda: later)
     copy = clinic.copy(place)
     assert copy.audit("--until", date_of(last - 1))[1]["enforced"]

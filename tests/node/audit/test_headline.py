@@ -85,7 +85,7 @@ def first_note(clinic):
 
 @pytest.mark.parametrize("script", ["", CUT], ids=["kept", "cut off"])
 def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, script):
-    copy, origin = clinic.copy(place, script + UNSIGN), clinic.said["log"]["logs"][0]["origin"]
+    copy, origin = clinic.copy(place, script + UNSIGN), clinic.summary["log"]["logs"][0]["origin"]
     sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
     monkeypatch.setattr(sources, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}})
     folder, report = copy.audit()
@@ -100,8 +100,11 @@ def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic,
 
 
 def test_the_node_cannot_date_records_out_of_a_witnessed_period(clinic, place, monkeypatch):
-    copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.said["headline"]["witnessed_until"]
-    period, log = ("--since", date_of(last - 3_600), "--until", date_of(last)), clinic.said["log"]["logs"][0]
+    copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.summary["headline"]["witnessed_until"]
+    period, log = (
+        ("--since", date_of(last - 3_600), "--until", date_of(last)),
+        clinic.summary["log"]["logs"][0],
+    )
     assert unmet(copy.audit(*period)[0]) == []
     note, key = (
         parse_note((clinic.first / "log/1.checkpoint").read_bytes()),

@@ -13,7 +13,7 @@ from comity.node.audit.log_files import Stated
 from comity.protocol.toml_values import date_of
 from command_line import comity
 from houses import short_folder
-from stopped_clinic import REFUSAL, UNSIGN, found
+from stopped_clinic import REFUSAL, UNSIGN, is_missing
 from studies import AT_HOME, NORTH, NOTHING_PERSONAL, studies
 from two_days import two_days
 
@@ -77,7 +77,7 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
     ],
 )
 def test_an_edit_of_the_store_is_a_finding(days, place, script, words):
-    assert found(
+    assert is_missing(
         days.clinic.copy(place, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
         words,
     )
@@ -87,7 +87,7 @@ def test_the_proof_fails_if_an_old_id_was_replaced(days, place, monkeypatch):
     script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {UNSIGN}"
     copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
     copy.run()
-    assert found(copy.audit(*words, status=1)[1], "does not continue")
+    assert is_missing(copy.audit(*words, status=1)[1], "does not continue")
     monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._earlier_checkpoints", lambda *_: ())
     folder, _ = copy.audit(*words)
     assert comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False

@@ -74,8 +74,8 @@ def timeline(
 )
 def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, not_green: tuple) -> None:
     records = [control(world, *each) for each in said]
-    found = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).doubts)
-    assert found == not_green
+    doubted = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).doubts)
+    assert doubted == not_green
 
 
 def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> None:

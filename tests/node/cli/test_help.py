@@ -36,9 +36,9 @@ def test_every_command_is_in_one_group() -> None:
 
 def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
-    front, said = comity("--help").output, comity("--help-all").output
-    listed = said[said.index("╭─ Daily work") :]
-    assert re.findall(r"^╭─ (.*?) ─", said, re.MULTILINE) == ["Options", *GROUPS]
+    front, whole = comity("--help").output, comity("--help-all").output
+    listed = whole[whole.index("╭─ Daily work") :]
+    assert re.findall(r"^╭─ (.*?) ─", whole, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
         each for group in GROUPS.values() for each in group.items()
     ]

@@ -100,7 +100,7 @@ def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, h
     north.says("audit", "--coalition", "home", "--out", here.place / "report")
     said = comity("verify", here.place / "report", "--roots", Home(north.home).roots).output
     assert all(
-        f"Unconfirmed, and not counted: the key {each}/node/n1+" in said for each in (INSTITUTE, SOUTH)
+        f"Unconfirmed, and not counted: the key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
     )
 
 

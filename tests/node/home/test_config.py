@@ -130,8 +130,8 @@ def test_a_newcomer_finds_every_key_explained() -> None:
     for field in dataclasses.fields(Config):
         table = next(
             (
-                each
-                for each in (
+                section
+                for section in (
                     "wait",
                     "page",
                     "login",
@@ -142,7 +142,7 @@ def test_a_newcomer_finds_every_key_explained() -> None:
                     "results",
                     "witness",
                 )
-                if field.name.startswith(f"{each}_")
+                if field.name.startswith(f"{section}_")
             ),
             "",
         )
