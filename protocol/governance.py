@@ -25,6 +25,7 @@ from comity.protocol.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
+    pattern_matches,
 )
 from comity.protocol.limits import (
     ADDRESSES_MAX,
@@ -258,6 +259,14 @@ class Policy(Form, frozen=True):
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
     tables: Annotated[tuple[Terms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
+
+    def entry_for(self, asset: str) -> AssetRule | None:
+        """The first entry whose pattern matches an asset."""
+        return next((entry for entry in self.assets if pattern_matches(entry.pattern, asset)), None)
+
+    def is_same_as(self, other: Policy) -> bool:
+        """Whether two policies differ at most in their salts."""
+        return msgspec.structs.replace(self, salt=other.salt) == other
 
 
 class Consent(Form, frozen=True):

@@ -329,9 +329,9 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
         )
         return
     listed, known = (", ".join(each.hex()[:16] for each in engines) for engines in (accepted, ENGINES))
-    said = f"this release judges by the engines {known}; accepted are {listed}: its votes do not count."
-    said += " Install a release with an accepted engine, from Comity's source folder"
-    yield wrong("engine", said, "pip install '/path/to/comity[node]'")
+    problem = f"this version of Comity judges by the engines {known}; accepted are {listed}: its votes do not count."
+    problem += " Install a version with an accepted engine, from Comity's source folder"
+    yield wrong("engine", problem, "pip install '/path/to/comity[node]'")
 
 
 def policies(examined: Examination) -> Iterator[DoctorFinding]:
@@ -380,7 +380,7 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
     except (ConfigError, DecodeError) as exc:
         yield warning("policies", str(exc), f"comity policy lint {path}")
         return
-    if all(msgspec.structs.replace(edited, salt=policy.salt) != policy for policy in held.values()):
+    if not any(map(edited.is_same_as, held.values())):
         said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
         yield warning("policies", said, "comity policy publish")
 

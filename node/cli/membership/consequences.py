@@ -20,7 +20,6 @@ from comity.protocol.editions import CHANGES, engine_for
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Epoch
-from comity.protocol.identifiers import pattern_matches
 
 ALL_RECORDS: Final = (
     "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the"
@@ -41,11 +40,13 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     if after.ballot_keys and not before.ballot_keys:
         members = ", ".join(member.id for member in after.members)
         said.append(
-            f"Install this release on all nodes first ({members}): an older node stays at epoch "
+            f"Install this version of Comity on all nodes first ({members}): an older node stays at epoch "
             f"{file.epochs[-1].header.number}, and its votes do not count any more."
         )
     elif after.engines != before.engines:
-        said.append("Install this release on all nodes first: an older node cannot vote under the new rules.")
+        said.append(
+            "Install this version of Comity on all nodes first: an older node cannot vote under the new rules."
+        )
     elif renewals := _renewals(hand, file, before, after):
         said += ["No node has to be upgraded.", *renewals]
     else:
@@ -71,9 +72,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
 
     def covers(epoch: SignedRecord, asset: str) -> bool:
-        return any(
-            pattern_matches(r.pattern, asset) for p in policies_of(file, epoch).values() for r in p.assets
-        )
+        return any(policy.entry_for(asset) for policy in policies_of(file, epoch).values())
 
     if file.draft is None or len(file.members) == 1:
         return []
