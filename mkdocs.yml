@@ -77,6 +77,12 @@ nav:
       - Guarantees and limits: threats.md
       - Trust tiers and attestation: attestation.md
   - Look up:
+      - Rare cases:
+          - dagster-reference.md
+          - stores-reference.md
+          - sql-reference.md
+          - policy-reference.md
+          - node-reference.md
       - Reference:
           - reference/commands.md
           - reference/settings.md

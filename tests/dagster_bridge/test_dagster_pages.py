@@ -1,4 +1,4 @@
-"""`docs/dagster.md` and `docs/stores.md`: their code loads, after that of the example project."""
+"""The pages on Dagster and its stores: their code loads, after that of the example project."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from example_project import definitions
 
 DOCS = Path(__file__).parents[2] / "docs"
+PAGES = ("dagster.md", "dagster-reference.md", "stores.md")
 
 
 def test_the_assets_of_the_pages_run_in_the_example_project(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("dagster.md", "stores.md"))
+    pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
     blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
     all_assets = "defs = govern(dg.Definitions(assets=[patients, long_stays, letters, days], jobs=[billing]))"
     # The DuckDB IO manager has its test beside the others of that store.

@@ -79,7 +79,7 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
                 continue
             said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
             step.require_shown(said[-1])
-            if step.command == "comity node start":
+            if step.command == "comity node start --detach":
                 publish_rule(terminal.type, place, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
             terminal.type(f"dagster dev -f definitions.py --port {webserver}")

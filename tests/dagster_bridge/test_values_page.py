@@ -17,6 +17,7 @@ from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
+from comity.node.coalition.governance_files import read_policy
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.permits.checking import require_within, result_in
@@ -26,7 +27,13 @@ from comity.steps.tables.formats import UnwritableError
 from world import policy_body
 
 PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
-EXAMPLES = re.findall(r"^`(.+)`\n\n```text\n((?:.+\n)+?)```", PAGE, re.MULTILINE)
+REFERENCE = (Path(__file__).parents[2] / "docs/policy-reference.md").read_text()
+OBLIGATIONS = dict(re.findall(r"^\| `(.+)` \| `(\w+\(.+\))` \|$", REFERENCE, re.MULTILINE))
+"""The obligation that each line of the page becomes."""
+EXAMPLES = [
+    (OBLIGATIONS[line], table)
+    for line, table in re.findall(r"^`(.+)`\n\n```text\n((?:.+\n)+?)```", PAGE, re.MULTILINE)
+]
 IN_WORDS = [
     ("coarser(columns=admitted, to=month)", "admitted | admitted\n1984-03-12 | 1984-03"),
     ("coarser(columns=zip, first=2)", "zip | zip\n01067 | 01"),
@@ -42,7 +49,7 @@ CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst"
 
 
 def rules(obliges: str) -> str:
-    (rule,) = re.findall(r"```cedar\n(.*?)```", PAGE, re.DOTALL)
+    (rule,) = re.findall(r"```cedar\n(.*?)```", REFERENCE, re.DOTALL)
     base = '@id("base") permit(principal, action, resource);\n'
     rule = re.sub(r"\nwhen .*;", ";", rule)
     return base + re.sub(r'@obliges\(".*"\)', lambda _: f'@obliges("{obliges}")', rule)
@@ -98,6 +105,13 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
     if obliges.startswith(("pseudonym", "coarser", "fixed")):
         with pytest.raises(UnwritableError, match="that the permit replaces"):
             require_within(result_in(pa.table(columns)), permit(obliges, names))
+
+
+@pytest.mark.parametrize("line", OBLIGATIONS)
+def test_a_line_becomes_the_obligation_that_the_reference_names(line: str, tmp_path: Path) -> None:
+    file = tmp_path / "policy.toml"
+    file.write_text(f'[[assets]]\npattern = "*/t"\ndata_class = "outgoing"\n{line}\n')
+    assert re.findall(r'@obliges\("(.*?)"\)', read_policy(file).policy.rules) == [OBLIGATIONS[line]]
 
 
 def test_the_page_has_every_obligation() -> None:

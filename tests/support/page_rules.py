@@ -10,5 +10,4 @@ def publish_rule(typed: Callable[[str], object], project: Path, rule: str) -> No
     """Add a rule to those that `comity init` has written, and bring it into force."""
     with (project / "comity/policy.cedar").open("a") as rules:
         rules.write(rule)
-    typed("comity policy publish comity/policy.toml --out rule.toml")
-    typed("comity coalition join rule.toml")
+    typed("comity policy publish")

@@ -23,7 +23,7 @@ STARTS = {"comity node start": "is ready", "dagster dev": "Serving dagster-webse
 
 @dataclass
 class Terminal:
-    """A shell, as far as people notice. `nodes` run until `close`.
+    """A shell, as far as people notice. `nodes` and a detached node run until `close`.
 
     `within` is what stands before every command: a program that runs it as somebody else.
     """
@@ -33,6 +33,7 @@ class Terminal:
     exported: list[str] = field(default_factory=list[str])
     nodes: list[subprocess.Popen[str]] = field(default_factory=list[subprocess.Popen[str]])
     listeners: list[threading.Thread] = field(default_factory=list[threading.Thread])
+    has_detached_node: bool = False
 
     def type(self, command: str, status: int = 0) -> str:
         """Give a command, and return what it says.
@@ -46,6 +47,8 @@ class Terminal:
         ready = next((said for start, said in STARTS.items() if command.startswith(start)), "")
         if ready and status == 0 and "--detach" not in command:
             return self._start(command, ready)
+        if command == "comity node start --detach":
+            self.has_detached_node = True
         ended, said = self._run(command)
         assert ended == status, f"{command}\nended with status {ended}:\n{said}"
         return said
@@ -125,6 +128,9 @@ class Terminal:
                 assert "exec dagster " in str(node.args), "it does not end as Ctrl-C asks"
         for listener in self.listeners:
             listener.join(30)
+        if self.has_detached_node:
+            self.has_detached_node = False
+            self.type("comity node stop")
 
 
 def _environment() -> dict[str, str]:

@@ -119,8 +119,8 @@ def test_an_agent_does_what_the_page_says() -> None:
         terminal.type("comity init clinic.example --listen 127.0.0.1:0")
         with (place / "node/node.toml").open("a") as file:
             file.write(settings.replace("/path/to/project", str(place)).replace("127.0.0.1:8411", address))
-        policy, entry = place / "comity/policy.toml", 'pattern = "*/patients"\n'
-        policy.write_text(policy.read_text().replace(entry, entry + classes))
+        policy = place / "comity/policy.toml"
+        policy.write_text(policy.read_text() + classes)
         terminal.type("comity node start")
         publish_rule(terminal.type, place, rule)
         terminal.type("dagster asset materialize -f definitions.py --select patients")

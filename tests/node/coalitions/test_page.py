@@ -82,7 +82,7 @@ def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
             (who["clinic"].folder / step.name).write_text(step.text)
             continue
         for name in ("clinic", "institute") if step.who == "each" else (step.who,):
-            if step.command == "comity node start" and who[name].nodes:
+            if step.command == "comity node start --detach" and who[name].nodes:
                 continue
             command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
             command = command.replace("MEMBER", f"{name}.example")
