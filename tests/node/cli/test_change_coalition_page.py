@@ -22,8 +22,7 @@ WITHIN_S = 60.0
 LOOKS = ("comity coalition proposals", "comity coalition show", "comity waiting")
 """The answers of these commands depend on the other nodes, so they may take a moment."""
 NEW_POLICY = """\
-you$ comity policy publish site/policy.toml --out next.toml
-Changes from epoch 0: + added, - removed, ~ changed
+you$ comity policy publish --coalition study --policy site/policy.toml --yes
 """
 POLICY_BY_BALLOT = """\
 you$ comity coalition show
@@ -151,9 +150,8 @@ class Story:
     def _prepare(self, step: Typed, desk: Desk) -> None:
         """Do what happens between two commands of the page."""
         if step.command.startswith("comity coalition rekey --out"):
-            (node,) = desk.terminal.nodes
             desk.terminal.close()
-            desk.terminal.nodes.remove(node)
+            desk.terminal.nodes.clear()
             desk.terminal.type("comity key lost node")
             desk.terminal.type("comity node start")
 

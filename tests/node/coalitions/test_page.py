@@ -47,7 +47,7 @@ clinic.example/patients
 clinic$ comity invalidate patients --check row_count_wrong
 registry$ comity init registry.example
 registry$ cp node/card.toml registry.toml
-institute$ cp ../clinic/study.toml ../clinic/study.cedar .
+institute$ cp ../clinic/study.toml .
 institute$ comity coalition new --name registry --card node/card.toml --card registry.toml \
     --taxonomy comity/taxonomy.toml --policy study.toml --out second.toml
 registry$ comity coalition sign second.toml
