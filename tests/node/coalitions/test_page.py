@@ -47,7 +47,7 @@ clinic.example/patients
 clinic$ comity invalidate patients --check row_count_wrong
 registry$ comity init registry.example
 registry$ cp node/card.toml registry.toml
-institute$ cp ../clinic/study.toml ../clinic/study.cedar .
+institute$ cp ../clinic/study.toml .
 institute$ comity coalition new --name registry --card node/card.toml --card registry.toml \
     --taxonomy comity/taxonomy.toml --policy study.toml --out second.toml
 registry$ comity coalition sign second.toml
@@ -82,7 +82,7 @@ def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
             (who["clinic"].folder / step.name).write_text(step.text)
             continue
         for name in ("clinic", "institute") if step.who == "each" else (step.who,):
-            if step.command == "comity node start" and who[name].nodes:
+            if step.command == "comity node start --detach" and who[name].nodes:
                 continue
             command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
             command = command.replace("MEMBER", f"{name}.example")
