@@ -1,0 +1,256 @@
+"""Pools the answers of sites. All arithmetic is in fractions, so every machine gets the same bytes.
+
+Spec: docs/spec/pooling.md.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from decimal import ROUND_HALF_EVEN, Context, Decimal
+from fractions import Fraction
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.pooling.answer_checks import GroupValues, group_values, require_consistent, require_fitting
+from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, Answer, Bins, Cause, Cell, Count, Figure, Part, Plan, Sum, Withheld
+from comity.protocol.pooling.terms import Column, Terms
+
+DIGITS: Final = 50
+"""Significant digits of a pooled sum. Sums of integers and decimals have at most 38, so they stay exact."""
+
+
+class PooledPart(Part, frozen=True):
+    """`sites` gave the figure, and `causes` say why a site gave none or a range. Both name places in `Pooled.sites`.
+
+    A figure is `exact` if every site that was asked gave it exactly.
+    """
+
+    sites: tuple[int, ...]
+    causes: tuple[tuple[int, Cause], ...]
+    exact: bool
+
+
+class PooledCount(PooledPart, frozen=True, tag="count"):
+    """A range that holds the count of all sites that were asked."""
+
+    low: str
+    high: str | None
+
+
+class PooledSum(PooledPart, frozen=True, tag="sum"):
+    """The sum, or the centred squares, of so many `values` at `sites`."""
+
+    total: str
+    values: str
+
+
+class Span(Part, frozen=True, array_like=True):
+    """The values that sites counted together in the bins `first` to `last`."""
+
+    first: int
+    last: int
+    low: str
+    high: str | None
+
+
+class PooledBins(PooledPart, frozen=True, tag="bins"):
+    """The values at `sites`. Each value is in one span. Spans overlap if sites have joined different bins."""
+
+    spans: tuple[Span, ...]
+
+
+PooledCell: TypeAlias = PooledCount | PooledSum | PooledBins
+
+
+class PooledRow(Part, frozen=True, array_like=True):
+    group: GroupValues
+    cells: tuple[PooledCell, ...]
+
+
+class Pooled(Part, frozen=True):
+    """The figures of `sites`, without those that are `missing`. With `no_others`, groups without a row are empty."""
+
+    plan: Plan
+    sites: tuple[str, ...]
+    missing: tuple[str, ...]
+    rows: tuple[PooledRow, ...]
+    least_groups: tuple[int, ...]
+    no_others: bool
+
+
+def decode_answer_file(data: bytes) -> Answer:
+    """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
+    if len(data) > ANSWER_BYTES_MAX:
+        raise DecodeError(f"an answer has at most {ANSWER_BYTES_MAX} bytes")
+    try:
+        answer = msgspec.json.decode(data, type=Answer)
+    except (msgspec.DecodeError, ValueError, RecursionError) as exc:
+        raise DecodeError("this is not the JSON of an answer") from exc
+    require_consistent(answer)
+    return answer
+
+
+def pool_answers(terms: Terms, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, groups: Sequence[GroupValues] | None = None) -> Pooled:
+    """Pool the answers, by their sites. `groups` chooses the rows; by default they are all that any site shows.
+
+    Raises:
+        DecodeError: there is no answer, or one does not fit the terms or the others.
+    """
+    sites = sorted(answers)
+    if not sites:
+        raise DecodeError("there is no answer to pool")
+    plan = answers[sites[0]].plan
+    for site in sites:
+        if site in missing:
+            raise DecodeError(f"{site} has answered, and is also named as missing")
+        try:
+            require_fitting(terms, plan, answers[site])
+        except DecodeError as exc:
+            raise DecodeError(f"the answer of {site} cannot be pooled: {exc}") from exc
+    merger = _Merger(terms, [answers[site] for site in sites], is_whole=not missing)
+    return Pooled(
+        plan,
+        tuple(sites),
+        tuple(sorted(set(missing))),
+        tuple(map(merger.row, merger.groups() if groups is None else groups)),
+        tuple(answers[site].least_group for site in sites),
+        not missing and all(answer.no_others for answer in answers.values()),
+    )
+
+
+class _Merger:
+    def __init__(self, terms: Terms, answers: Sequence[Answer], *, is_whole: bool) -> None:
+        self._terms, self._answers, self._plan, self._is_whole = terms, answers, answers[0].plan, is_whole
+        self._rows = [{group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers]
+        empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
+        zeros = tuple(empty.get(figure.kind, Count("0", "0")) for figure in self._plan.figures)
+        self._absent = [zeros if answer.no_others else (Withheld("threshold"),) * len(zeros) for answer in answers]
+
+    def groups(self) -> list[GroupValues]:
+        return sorted({group for rows in self._rows for group in rows}, key=self._rank) if self._plan.groups else [()]
+
+    def _rank(self, values: GroupValues) -> list[tuple[int, Any]]:
+        def rank(text: str | None, column_type: str) -> tuple[int, Any]:
+            if text is None:
+                return 2, ""
+            if column_type in ("text", "date", "boolean"):
+                return 0, text
+            return (1, "") if text == "nan" else (0, Decimal(text))
+
+        return [rank(text, group.type) for text, group in zip(values, self._plan.groups, strict=True)]
+
+    def row(self, group: GroupValues) -> PooledRow:
+        of_sites = [rows.get(group, absent) for rows, absent in zip(self._rows, self._absent, strict=True)]
+        cells = dict(zip(self._plan.figures, zip(*of_sites, strict=True), strict=True))
+        return PooledRow(group, tuple(self._cell(figure, cells) for figure in cells))
+
+    def _cell(self, figure: Figure, of_figures: Mapping[Figure, Sequence[Cell]]) -> PooledCell:
+        cells = of_figures[figure]
+        match figure.kind:
+            case "sum":
+                sums = [cell for cell in cells if isinstance(cell, Sum)]
+                return PooledSum(*self._basis(cells), decimal_text(_total(sums)), str(_values(sums)))
+            case "squares":
+                return self._squares(cells, of_figures[Figure("sum", figure.column)])
+            case "bins":
+                return PooledBins(*self._basis(cells), _spans(cells))
+            case _:
+                is_of_persons = figure.kind == "persons" or self._terms.person is None
+                low, high = _added([
+                    cell if isinstance(cell, Count) else Count("0", str(answer.least_group - 1) if is_of_persons else None)
+                    for cell, answer in zip(cells, self._answers, strict=True)
+                ])
+                return PooledCount(*self._basis(cells), low, high if self._is_whole else None)
+
+    def _basis(self, cells: Sequence[Cell]) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
+        sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, Withheld))
+        causes: list[tuple[int, Cause]] = [(site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)]
+        return sites, tuple(causes), self._is_whole and not causes
+
+    def _squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
+        if len(cells) > 1:
+            # A site's squares are centred on its own mean, so they merge only beside its sum.
+            cells = [total if isinstance(total, Withheld) else cell for cell, total in zip(cells, totals, strict=True)]
+        squares = [cell for cell in cells if isinstance(cell, Sum)]
+        beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
+        sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
+        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - _total(sums) ** 2 / (_values(sums) or 1)
+        return PooledSum(*self._basis(cells), decimal_text(_total(squares) + between), str(_values(squares)))
+
+
+def _causes(cell: Cell) -> list[Cause]:
+    match cell:
+        case Withheld(cause):
+            return [cause]
+        case Count(low, high, cause) if int(low) != int(high or -1):
+            return [cause or "threshold"]
+        case Bins(runs):
+            causes: set[Cause] = {cause for _, count in runs for cause in _causes(count)}
+            return sorted(causes)
+        case _:
+            return []
+
+
+def _total(sums: Iterable[Sum]) -> Fraction:
+    return sum((Fraction(part.total) for part in sums), Fraction())
+
+
+def _values(sums: Iterable[Sum]) -> int:
+    return sum(int(part.values) for part in sums)
+
+
+def _added(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
+    highs = [int(count.high) for count in counts if count.high is not None]
+    return str(sum(int(count.low) for count in counts)), str(sum(highs)) if len(highs) == len(counts) else None
+
+
+def _spans(cells: Iterable[Cell]) -> tuple[Span, ...]:
+    counts = defaultdict[tuple[int, int], list[Count]](list)
+    for runs in (cell.runs for cell in cells if isinstance(cell, Bins)):
+        first = 0
+        for last, count in runs:
+            counts[first, last].append(count)
+            first = last + 1
+    return tuple(Span(*bins, *_added(counts[bins])) for bins in sorted(counts))
+
+
+def decimal_text(number: Fraction) -> str:
+    """A number with at most `DIGITS` significant digits, without exponent and without zeros at its end."""
+    context = Context(DIGITS, ROUND_HALF_EVEN, -999_999, 999_999, clamp=0, traps=[])
+    return format(context.normalize(context.divide(number.numerator, number.denominator)), "f")
+
+
+def quotient(cell: PooledSum, less: int = 0) -> float | None:
+    """The total divided by its values, less some: a mean or a variance. None if there are too few values."""
+    divisor = int(cell.values) - less
+    return float(decimal_text(Fraction(cell.total) / divisor)) if divisor > 0 else None
+
+
+def quantile_bounds(column: Column, cell: PooledBins, share: Fraction) -> tuple[float | None, float | None]:
+    """The range that holds a quantile of the values in the bins, whether it is interpolated or not."""
+
+    def may_be_below(edge: int) -> bool:
+        _, below = _added([span for span in cell.spans if span.first <= edge])
+        above, _ = _added([span for span in cell.spans if span.first > edge])
+        return below is None or int(below) > share * (int(below) + int(above) - 1)
+
+    def is_below(edge: int) -> bool:
+        below, _ = _added([span for span in cell.spans if span.last <= edge])
+        _, above = _added([span for span in cell.spans if span.last > edge])
+        return above is not None and share * (int(below) + int(above) - 1) <= int(below) - 1
+
+    places, is_whole = range(len(column.edges)), column.type == "integer"
+    lower, upper = bisect_left(places, True, key=may_be_below) - 1, bisect_left(places, True, key=is_below)
+
+    def bound(place: int, less: int) -> float | None:
+        if place not in places:
+            return None
+        edge = Fraction(column.edges[place])
+        return float(math.ceil(edge) - less if is_whole else edge)
+
+    return bound(lower, 0), bound(upper, 1)

@@ -1,0 +1,271 @@
+"""Writes the SQL of groups and filters, which sites run.
+
+No value may make this SQL fail: the failure would tell the asker that somebody has the value. So constants have the
+type of their key, a bin is never larger than its value, and dates are built only within the years 1 to 9999.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import Final
+
+from comity.protocol.pooling.figures import Group, QuestionError
+from comity.protocol.pooling.terms import Column, ColumnType, Terms
+from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, Node
+from comity.steps.tables.duckdb_types import literal, quoted
+
+_NAMED_MAX: Final = 12
+_COMPARED_MAX: Final = 2_000
+"""Names among which the nearest is sought. Each comparison is slow."""
+_NUMERIC: Final = ("integer", "decimal", "float")
+_MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_CONDITIONS: Final = (*COMPARISONS.values(), "AND", "OR", "NOT", "IS", "IN", "BETWEEN", "LIKE")
+_FIRST_MONTH: Final = {"year": "1", "quarter": "quarter({0}) * 3 - 2", "month": "month({0})"}
+_BINS: Final = {
+    "integer": "{0} // 10 * 10",
+    "decimal": "floor({0} / 10) * 10",
+    "float": "floor({0} / 10) * 10",
+    "date": "year({0}), date_trunc('month', {0})",
+    "text": "left({0}, 3)",
+    "boolean": "NOT {0}",
+}
+_CONSTANTS: Final = {"text": "a text in single quotes", "date": "a day, as in DATE '2024-01-31'", "boolean": "TRUE or FALSE"}
+
+
+def suggestion(name: str, known: Sequence[str]) -> str:
+    """The name that was probably meant, or the first known names."""
+    folded = {other.casefold()[:64]: other for other in known[:_COMPARED_MAX]}
+    for near in get_close_matches(name.casefold()[:64], folded, 1):
+        return f"did you mean {folded[near]}?"
+    return f"there are {', '.join(known[:_NAMED_MAX]) or 'none'}{' and more' * (len(known) > _NAMED_MAX)}"
+
+
+def described(terms: Terms, name: str) -> Column:
+    """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
+    if column := terms.column(name):
+        return column
+    raise QuestionError(f"{name} identifies a person: write count(DISTINCT {name}) for persons, or count(*) for rows")
+
+
+def group_of(node: Node, terms: Terms) -> Group:
+    return _Key(node, terms, "a group", "group by each key separately").value(node)
+
+
+def where_of(node: Node, terms: Terms) -> str:
+    """The filter, which is empty if all rows count."""
+    instead = "compare each key with constants, and join different keys by AND. For OR, group by both keys"
+    return " AND ".join(_Key(part, terms, "a condition", instead).condition(part) for part in _conjuncts(node))
+
+
+def _conjuncts(node: Node) -> Iterator[Node]:
+    if node.kind == "AND":
+        yield from (inner for part in node.parts for inner in _conjuncts(part))
+    elif node not in (TRUE, Node("=", (Node("number", text="1"),) * 2)):
+        yield node
+
+
+class _Key:
+    """Writes expressions over the one key that a node has."""
+
+    def __init__(self, node: Node, terms: Terms, what: str, instead: str) -> None:
+        columns = [described(terms, name) for name in node.texts("column")]
+        for column in (column for column in columns if not column.key):
+            keys = suggestion("", [key.name for key in terms.columns if key.key])
+            raise QuestionError(f"{column.name} is a measure, and {what} needs a key; {keys}")
+        if len(columns) != 1:
+            names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
+            raise QuestionError(f"{what} has exactly one key, and this one has {names}: {instead}")
+        self._column, self._sql = columns[0], quoted(columns[0].name)
+
+    def _refusal(self) -> QuestionError:
+        name = self._column.name
+        return QuestionError(
+            f"sites do not compute this expression over {name}: write {name}, {_BINS[self._column.type].format(name)},"
+            " or a CASE that compares it with constants"
+        )
+
+    def value(self, node: Node) -> Group:
+        match node:
+            case Node("column"):
+                return Group(self._sql, self._column.type)
+            case Node(kind) if kind in _CONDITIONS:
+                return Group(f"({self.condition(node)})", "boolean")
+            case Node("case", parts):
+                values, result = self._alike([*parts[1::2], parts[-1]])
+                pairs = zip(parts[:-1:2], values, strict=False)
+                branches = " ".join(f"WHEN {self.condition(test)} THEN {value}" for test, value in pairs)
+                return Group(f"CASE {branches} ELSE {values[-1]} END", result)
+            case Node("call", (_, _), "coalesce"):
+                values, result = self._alike(node.parts)
+                return Group(f"coalesce({', '.join(values)})", result)
+            case Node("cast", (operand,), target):
+                return self._cast(self.value(operand), target)
+            case Node("call", (Node("column"), length), "left") if self._column.type == "text":
+                return Group(f"left({self._sql}, {self._width(length, '[0-9]{1,3}')})", "text")
+            case Node("call", _, name) if name != "floor":
+                return self._period(node)
+            case _:
+                return self._bins(node)
+
+    def _cast(self, operand: Group, target: str) -> Group:
+        match operand.type, target:
+            case ("date", "DATE") | ("text", "TEXT" | "VARCHAR") | ("integer", "INT" | "BIGINT"):
+                return operand
+            case "float" | "decimal" | "boolean", "INT" | "BIGINT":
+                return Group(f"TRY_CAST({operand.sql} AS BIGINT)", "integer")
+            case "integer" | "boolean", "TEXT" | "VARCHAR":
+                return Group(f"CAST({operand.sql} AS VARCHAR)", "text")
+            case _:
+                raise self._refusal()
+
+    def _period(self, node: Node) -> Group:
+        if self._column.type != "date":
+            raise self._refusal()
+        day = self._sql
+        guard = f"CASE WHEN {day} BETWEEN DATE '0001-01-01' AND DATE '9999-12-31' THEN"
+        match node.text, node.parts:
+            case "year" | "quarter" | "month", (Node("column"),):
+                return Group(f"{node.text}({day})", "integer")
+            case "date_trunc", (Node("string", _, unit), Node("column")) if unit.lower() in _FIRST_MONTH:
+                return Group(f"{guard} make_date(year({day}), {_FIRST_MONTH[unit.lower()].format(day)}, 1) END", "date")
+            case "strftime", (Node("column"), Node("string", _, "%Y" | "%Y-%m" | "%m" as form)):
+                return Group(f"{guard} strftime({day}, '{form}') END", "text")
+            case _:
+                raise self._refusal()
+
+    def _bins(self, node: Node, factor: Node | None = None) -> Group:
+        """A quotient, which may be multiplied by its own divisor."""
+        match node, factor:
+            case Node("*", (Node("number") as width, quotient) | (quotient, width)), None:
+                return self._bins(quotient, width)
+            case Node("cast", (quotient,), "INT" | "BIGINT"), Node(_, _, digits) if digits.isdecimal():
+                return self._cast(self._bins(quotient, factor), "BIGINT")
+            case Node("call", (Node("column") as operand,), "floor"), None:
+                width = Node("number", text="1")
+            case Node("//", (operand, width)) | Node("call", (Node("/", (operand, width)),), "floor"), _:
+                pass
+            case _:
+                raise self._refusal()
+        is_whole = node.kind == "//"
+        dividend, divisor = self.value(operand), self._width(width, "[0-9]+" if is_whole else "[0-9.]+")
+        if dividend.type not in (("integer",) if is_whole else _NUMERIC):
+            raise self._refusal()
+        if self._width(factor or width, "[0-9.]+") != divisor:
+            raise self._refusal()
+        scaled = f" * {divisor}" if factor else ""
+        if is_whole:
+            return Group(f"({dividend.sql} // {divisor}{scaled})", "integer")
+        return Group(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
+
+    def _width(self, node: Node, form: str) -> str:
+        is_positive = node.kind == "number" and re.fullmatch(form, node.text) and Decimal(node.text) > 0
+        if not is_positive:
+            raise self._refusal()
+        return _number(node.text)
+
+    def _alike(self, nodes: Sequence[Node]) -> tuple[list[str], ColumnType]:
+        """The values of a CASE, in one type."""
+        values = {node: self._outcome(node) for node in nodes if node != NULL}
+        types: set[ColumnType] = {"float" if value.type == "decimal" else value.type for value in values.values()}
+        if "float" in types:
+            types.discard("integer")
+        if len(types) != 1:
+            raise QuestionError(f"the values for {self._column.name} need one type: write all as texts, or all as numbers")
+        result = types.pop()
+        form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
+        return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
+
+    def _outcome(self, node: Node) -> Group:
+        if node.texts("column"):
+            return self.value(node)
+        types: dict[str, ColumnType] = {"string": "text", "boolean": "boolean", "cast": "date"}
+        result = types.get(node.kind, "integer" if node.text.lstrip("-").isdecimal() else "float")
+        return Group(_in_sql(self._constant(node, result), result), result)
+
+    def condition(self, node: Node) -> str:
+        match node:
+            case Node("AND" | "OR", parts):
+                return f"({f' {node.kind} '.join(map(self.condition, parts))})"
+            case Node("NOT", (operand,)):
+                return f"NOT ({self.condition(operand)})"
+            case Node("IS", (operand, Node("null"))):
+                return f"{self.value(operand).sql} IS NULL"
+            case Node("IS", (operand, Node("boolean", _, truth))):
+                return f"({self.condition(operand)}) IS {truth}"
+            case Node("IS"):
+                raise self._refusal()
+            case Node("LIKE", (operand, pattern)):
+                return self._prefix(self.value(operand), pattern)
+            case Node("IN" | "BETWEEN", parts):
+                return self._comparison(node.kind, *parts)
+            case Node(kind, (left, right)) if kind in COMPARISONS.values():
+                if left.texts("column"):
+                    return self._comparison(kind, left, right)
+                return self._comparison(_MIRRORED.get(kind, kind), right, left)
+            case _:
+                value = self.value(node)
+        if value.type != "boolean":
+            raise QuestionError(f"{self._column.name} is not a boolean: compare it with a constant")
+        return value.sql
+
+    def _prefix(self, operand: Group, pattern: Node) -> str:
+        prefix = self._constant(pattern, "text")
+        if operand.type != "text":
+            raise self._refusal()
+        if not re.fullmatch("[^%_]+%", prefix):
+            raise QuestionError("LIKE takes only a beginning, as in LIKE 'I2%': otherwise list the values with IN")
+        return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
+
+    def _comparison(self, operator: str, subject: Node, *others: Node) -> str:
+        value = self.value(subject)
+        texts = [self._constant(other, value.type) for other in others]
+        if (subject.kind, operator in ("=", "<>", "IN")) == ("column", True):
+            self._require_listed(texts)
+        constants = [_in_sql(text, value.type) for text in texts]
+        listed = f"({', '.join(constants)})" if operator == "IN" else " AND ".join(constants)
+        return f"{value.sql} {operator} {listed}"
+
+    def _require_listed(self, texts: Sequence[str]) -> None:
+        column = self._column
+        listed = _listed(column)
+        for text in (text for text in texts if listed and text not in listed):
+            raise QuestionError(f"{column.name} has no value {text!r:.80}; {suggestion(text, column.values)}")
+
+    def _constant(self, node: Node, wanted: ColumnType) -> str:
+        match wanted, node:
+            case _, Node("null"):
+                raise QuestionError(f"a comparison with NULL is never true: write {self._column.name} IS NULL")
+            case "text", Node("string", _, text):
+                return text
+            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in ("true", "false", "1", "0"):
+                return str(text.lower() in ("true", "1")).lower()
+            case "date", Node("string", _, text) | Node("cast", (Node("string", _, text),), "DATE"):
+                with suppress(ValueError):
+                    return date.fromisoformat(text).isoformat()
+            case "integer" | "decimal" | "float", Node("number" | "string", _, text) if NUMBER.fullmatch(_number(text)):
+                return _number(text)
+            case _:
+                pass
+        instead = _CONSTANTS.get(wanted, "a number of at most 18 digits")
+        raise QuestionError(f"a constant for {self._column.name} does not fit: write {instead}")
+
+
+@lru_cache(maxsize=64)
+def _listed(column: Column) -> frozenset[str]:
+    return frozenset(map(_number, column.values) if column.type in _NUMERIC else column.values)
+
+
+def _number(text: str) -> str:
+    """A number without exponent and needless zeros. Any other text gives an empty one."""
+    digits = format(Decimal(text) or Decimal(0), "f") if NUMBER.fullmatch(text) else ""
+    return digits.rstrip("0").rstrip(".") if "." in digits else digits
+
+
+def _in_sql(text: str, column_type: ColumnType) -> str:
+    return {"text": literal(text), "date": f"DATE {literal(text)}"}.get(column_type, text)

@@ -1,0 +1,124 @@
+"""Writes the SQL by which the asker computes a result from pooled figures.
+
+It reads the columns `group_N`, and for each statistic `low_N`, `high_N`, `known_N` and `basis_N`. A statistic is known
+if it is one value, which may be null. Its basis names the sites that it rests on.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from comity.steps.pooling.compiler import Compiled
+from comity.steps.pooling.sql_tree import Node
+from comity.steps.tables.duckdb_types import literal
+
+_OPPOSITE: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "=": "<>", "<>": "="}
+
+
+def _sql(node: Node, bound: str = "low") -> str:
+    parts = [_sql(part, bound) for part in node.parts]
+    match node.kind:
+        case "group":
+            return f"group_{node.text}"
+        case "statistic":
+            return f"{bound}_{node.text}"
+        case "string":
+            return literal(node.text)
+        case "number" | "boolean" | "null":
+            return node.text
+        case "call":
+            return f"{node.text}({', '.join(parts)})"
+        case "cast":
+            return f"CAST({parts[0]} AS {node.text})"
+        case "case":
+            pairs = zip(parts[::2], parts[1::2], strict=False)
+            return f"CASE {' '.join(f'WHEN {test} THEN {value}' for test, value in pairs)} ELSE {parts[-1]} END"
+        case "NOT" | "minus":
+            return f"({node.kind.replace('minus', '-')} {parts[0]})"
+        case "IN":
+            return f"({parts[0]} IN ({', '.join(parts[1:])}))"
+        case "BETWEEN":
+            return f"({parts[0]} BETWEEN {parts[1]} AND {parts[2]})"
+        case operator:
+            return f"({f' {operator} '.join(parts)})"
+
+
+def known_sql(node: Node) -> str:
+    """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
+    places = node.texts("statistic")
+    tests = [*(f"known_{place}" for place in places), *(f"basis_{place} = basis_{places[0]}" for place in places[1:])]
+    return f"({' AND '.join(tests) or 'TRUE'})"
+
+
+def value_sql(node: Node) -> str:
+    return f"CASE WHEN {known_sql(node)} THEN {_sql(node)} END"
+
+
+@dataclass(frozen=True, slots=True)
+class Ranges:
+    """Writes the expressions that use the bounds of counts and quantiles."""
+
+    compiled: Compiled
+
+    def has_bounds(self, node: Node) -> bool:
+        """Whether the node is a count or a quantile, perhaps rounded, or scaled by a positive constant."""
+        match node:
+            case Node("statistic", _, place):
+                return self.compiled.statistics[int(place)].function in ("count", "quantile")
+            case Node("call", (operand,) | (operand, Node("number")), "round" | "floor" | "ceil"):
+                return self.has_bounds(operand)
+            case Node("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):
+                return self.has_bounds(operand)
+            case Node("*" | "/", (operand, Node("number", _, factor))) | Node("*", (Node("number", _, factor), operand)):
+                return float(factor) > 0 and self.has_bounds(operand)
+            case _:
+                return False
+
+    def bounds(self, node: Node) -> tuple[str, str]:
+        """The least and the greatest value. A null is no bound."""
+        return (_sql(node), _sql(node, "high")) if self.has_bounds(node) else (value_sql(node), value_sql(node))
+
+    def holds(self, node: Node, *, surely: bool, negated: bool = False) -> str:
+        """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
+        match node:
+            case Node("NOT", (operand,)):
+                return self.holds(operand, surely=surely, negated=not negated)
+            case Node("AND" | "OR", parts):
+                joint = " AND " if (node.kind == "AND") != negated else " OR "
+                return f"({joint.join(self.holds(part, surely=surely, negated=negated) for part in parts)})"
+            case Node("BETWEEN", (subject, low, high)):
+                both = Node("AND", (Node(">=", (subject, low)), Node("<=", (subject, high))))
+                return self.holds(both, surely=surely, negated=negated)
+            case Node(kind, (left, right)) if kind in _OPPOSITE and any(map(self.has_bounds, node.parts)):
+                proof = self._proof(kind if surely != negated else _OPPOSITE[kind], left, right)
+            case _:
+                proof = "FALSE"
+        exactly = f"({_sql(node)}) IS {'FALSE' if negated else 'TRUE'}"
+        return f"CASE WHEN {known_sql(node)} THEN {exactly} ELSE ({proof}) IS {'' if surely else 'NOT '}TRUE END"
+
+    def _proof(self, operator: str, left: Node, right: Node) -> str:
+        (left_low, left_high), (right_low, right_high) = self.bounds(left), self.bounds(right)
+        match operator:
+            case "<" | "<=":
+                return f"{left_high} {operator} {right_low}"
+            case ">" | ">=":
+                return f"{left_low} {operator} {right_high}"
+            case "<>":
+                return f"{left_high} < {right_low} OR {left_low} > {right_high}"
+            case _:
+                return "FALSE"
+
+    def chosen_rows(self) -> str:
+        """A query for the pooled rows that HAVING and LIMIT keep: their `place`, their `rank`, and `is_sure`."""
+        compiled, keys = self.compiled, list[str]()
+        for node, direction in compiled.order:
+            low, high = self.bounds(node)
+            keys.append(f"coalesce({low}, {high}) {direction}")
+        limit = "" if compiled.limit is None else f"LIMIT {compiled.limit}"
+        return (
+            f"SELECT place, row_number() OVER (ORDER BY {', '.join([*keys, 'place'])}) AS rank,"
+            f" {self.holds(compiled.having, surely=True)} AS is_sure"
+            f" FROM (SELECT * FROM figures WHERE source = 0) WHERE {self.holds(compiled.having, surely=False)}"
+            f" ORDER BY rank {limit} OFFSET {compiled.offset}"
+        )

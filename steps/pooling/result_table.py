@@ -1,0 +1,269 @@
+"""The asker's result: the expressions, HAVING, ORDER BY and LIMIT of a question, applied to the pooled figures.
+
+This module does not import pandas. `pa.array` and DuckDB's parameters would, so the figures reach DuckDB as JSON.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import os
+import re
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from itertools import count
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import duckdb
+import msgspec
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.answer_checks import bare_keys
+from comity.protocol.pooling.figure_tables import NO_VALUE, WITHHELD, basis_text, float_text, notes_on, range_text
+from comity.protocol.pooling.figures import Answer, QuestionError
+from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, pool_answers, quantile_bounds, quotient
+from comity.protocol.pooling.terms import Column
+from comity.protocol.spelling import column_spelled
+from comity.steps.pooling.compiler import Compiled, Statistic
+from comity.steps.pooling.key_sql import described
+from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
+from comity.steps.pooling.sql_tree import Node
+from comity.steps.storage.disk.file_system import take_rights
+from comity.steps.tables.duckdb_types import literal
+
+pa: Any = importlib.import_module("pyarrow")
+
+ALL_SITES: Final = "all"
+"""The `site` of a pooled row."""
+_NOT_COMPUTED: Final = "not computed"
+_SETTINGS: Final[dict[str, Any]] = {
+    "threads": 1,
+    "enable_external_access": False,
+    "autoinstall_known_extensions": False,
+    "autoload_known_extensions": False,
+    "lock_configuration": True,
+}
+_FORMULA: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\uff0d\uff20])?')
+"""A place at which some spreadsheet begins a cell, and the sign that would begin a formula there."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResultTable:
+    """A result as a table of Arrow, and as texts for people. The schema depends only on the question."""
+
+    table: Any
+    headings: tuple[str, ...]
+    texts: tuple[tuple[str, ...], ...]
+    notes: tuple[str, ...]
+
+
+class _Value(NamedTuple):
+    low: str | float | None
+    high: str | float | None
+    is_known: bool
+
+
+def result_table(compiled: Compiled, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, by_site: bool = False) -> ResultTable:
+    """The result of a question. With `by_site`, a row for each site follows each pooled row.
+
+    Raises:
+        DecodeError: as `pool_answers`.
+        QuestionError: the answers have another plan, or an expression fails.
+    """
+    pooled = pool_answers(compiled.terms, answers, missing)
+    if pooled.plan != compiled.plan:
+        raise QuestionError("the sites have answered another question: ask again")
+    groups = [row.group for row in pooled.rows]
+    sources = [pooled, *(pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites if by_site)]
+    computed = _computed(compiled, list(_inputs(compiled, sources)))
+    rows, ranges = computed.to_pylist(), Ranges(compiled)
+    names, headings = _names(compiled, by_site=by_site)
+    texts: list[tuple[str, ...]] = []
+    for row in rows:
+        source = sources[row["source"]]
+        cells = [_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
+        sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
+        texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
+    notes = (*notes_on(pooled), *_notes(compiled, pooled, rows, texts))
+    return ResultTable(computed.select(list(names)).rename_columns(list(names.values())), headings, tuple(texts), notes)
+
+
+def require_runs(compiled: Compiled) -> None:
+    """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
+    unset = [part for _ in compiled.statistics for part in (None, None, True, True, "")]
+    _computed(compiled, [[0, 0, ALL_SITES, 0, True, *[None] * len(compiled.plan.groups), *unset]])
+
+
+def _measure(compiled: Compiled, statistic: Statistic) -> Column:
+    return described(compiled.terms, compiled.plan.figures[statistic.figure].column)
+
+
+def _value(compiled: Compiled, statistic: Statistic, cell: PooledCell) -> _Value:
+    if isinstance(cell, PooledCount):
+        return _Value(cell.low, cell.high, cell.exact)
+    if isinstance(cell, PooledBins):
+        if all(span.high == "0" for span in cell.spans):
+            return _Value(None, None, cell.exact)
+        low, high = quantile_bounds(_measure(compiled, statistic), cell, statistic.share)
+        return _Value(low, high, low is not None and low == high)
+    number = quotient(cell, int(statistic.function.endswith("_samp")))
+    if number is None:
+        return _Value(None, None, cell.exact)
+    if statistic.function == "sum":
+        return _Value(cell.total, None, True)
+    return _Value(repr(math.sqrt(number) if statistic.function.startswith("stddev") else number), None, True)
+
+
+def _inputs(compiled: Compiled, sources: Sequence[Pooled]) -> Iterator[list[object]]:
+    """The rows of the table `figures`, with the columns of `_input_types`."""
+    for number, source in enumerate(sources):
+        for place, row in enumerate(source.rows):
+            cells = [row.cells[statistic.figure] for statistic in compiled.statistics]
+            parts, is_exact = list[object](), True
+            for statistic, cell in zip(compiled.statistics, cells, strict=True):
+                value = _value(compiled, statistic, cell)
+                is_whole = value.is_known and len(cell.sites) == len(source.sites) + len(source.missing)
+                parts += (*value, is_whole, str(cell.sites))
+                is_exact &= is_whole
+            site = source.sites[0] if number else ALL_SITES
+            yield [number, place, site, min(len(cell.sites) for cell in cells), is_exact, *row.group, *parts]
+
+
+def _input_types(compiled: Compiled) -> dict[str, str]:
+    types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "exact": "BOOLEAN"}
+    for place, key in enumerate(bare_keys(compiled.terms, compiled.plan)):
+        types[f"group_{place}"] = (key or Column("bins", compiled.plan.groups[place].type)).sql_type
+    for place, statistic in enumerate(compiled.statistics):
+        number = "BIGINT" if statistic.function == "count" else "DOUBLE"
+        if statistic.function == "sum":
+            column = _measure(compiled, statistic)
+            number = {"integer": "HUGEINT", "decimal": f"DECIMAL(38,{column.places})"}.get(column.type, number)
+        parts = {"low": number, "high": number, "known": "BOOLEAN", "exact": "BOOLEAN", "basis": "VARCHAR"}
+        types |= {f"{name}_{place}": sql_type for name, sql_type in parts.items()}
+    return types
+
+
+def _computed(compiled: Compiled, inputs: Sequence[Sequence[object]]) -> Any:
+    ranges, items = Ranges(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
+    for place, (_, node) in enumerate(compiled.outputs):
+        value = value_sql(node)
+        if ranges.has_bounds(node):
+            low, high = ranges.bounds(node)
+            value = f"CASE WHEN exact_{node.texts('statistic')[0]} THEN {value} END"
+            items += (f"{low} AS out_{place}_low", f"{high} AS out_{place}_high")
+        items += (f"{value} AS out_{place}", f"{known_sql(node)} AS has_{place}")
+    types = enumerate(_input_types(compiled).items(), 1)
+    columns = ", ".join(f"CAST(parts[{place}] AS {sql_type}) AS {name}" for place, (name, sql_type) in types)
+    rows = f"""SELECT unnest(from_json({literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
+    query = f"SELECT {', '.join(items)} FROM figures JOIN ({ranges.chosen_rows()}) USING (place)"
+    with duckdb.connect(config=_SETTINGS) as database:
+        database.execute(f"CREATE TABLE figures AS SELECT {columns} FROM ({rows})")
+        try:
+            database.execute(f"CREATE TABLE result AS {query} ORDER BY rank, source")
+        except duckdb.Error as exc:
+            problem = column_spelled(str(exc).partition("\n")[0].partition(". You might")[0][:200])
+            raise QuestionError(f"an expression of the question cannot be computed ({problem}): correct it") from exc
+        return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
+
+
+def _names(compiled: Compiled, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
+    """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
+    names = {"site": "site"} if by_site else {}
+    headings, taken = [*names], {*names, "sites", "exact"}
+    for place, (wanted, node) in enumerate(compiled.outputs):
+        suffixes = ("", "_low", "_high") if Ranges(compiled).has_bounds(node) else ("",)
+        numbered = (f"{wanted}_{number}" if number else wanted for number in count())
+        name = next(name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes))
+        taken.update((name + suffix).casefold() for suffix in suffixes)
+        names |= {f"out_{place}{suffix}": name + suffix for suffix in suffixes}
+        headings.append(column_spelled(name))
+    return names | {"sites": "sites", "exact": "exact"}, (*headings, "sites", "exact")
+
+
+def _cells_of(compiled: Compiled, node: Node, cells: Sequence[PooledCell]) -> list[tuple[Statistic, PooledCell]]:
+    statistics = (compiled.statistics[int(place)] for place in node.texts("statistic"))
+    return [(statistic, cells[statistic.figure]) for statistic in statistics]
+
+
+def _text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
+    node = ranges.compiled.outputs[place][1]
+    cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[row["place"]].cells)]
+    basis = basis_text(cells[0], len(source.sites) + len(source.missing)) if cells else ""
+    value, low, high = (_shown(row.get(f"out_{place}{suffix}")) for suffix in ("", "_low", "_high"))
+    if (low, high) != (None, None):
+        return range_text(low, high, least="0" if isinstance(cells[0], PooledCount) else None) + basis
+    if row[f"has_{place}"]:
+        return (NO_VALUE if value is None else value) + basis
+    if not all(cell.sites for cell in cells):
+        return WITHHELD
+    return "unknown" if node.kind == "statistic" else _NOT_COMPUTED
+
+
+def _shown(value: object) -> str | None:
+    if value is None:
+        return None
+    return float_text(value) if isinstance(value, float) else column_spelled(_plain(value))
+
+
+def _plain(value: object) -> str:
+    if isinstance(value, Decimal):
+        return format(value, "f")
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _notes(compiled: Compiled, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]) -> Iterator[str]:
+    if any(statistic.function == "quantile" for statistic in compiled.statistics):
+        yield "A median or quantile is the range of the bins that hold it."
+    if any(_NOT_COMPUTED in row for row in texts):
+        yield "An expression is not computed from a range, or from figures that rest on different sites."
+    if not all(row["is_sure"] for row in rows):
+        yield "HAVING could not be decided for a range or a withheld figure. Such rows stay, and are not exact."
+    keys = (pair for node, _ in compiled.order for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
+    if not all(cell.exact and _value(compiled, statistic, cell).is_known for statistic, cell in keys):
+        yield "ORDER BY uses figures that are not exact, and the lower bound of a range. The true order may differ."
+
+
+def require_result_path(path: Path) -> None:
+    """Raises: ConfigError: `write_result` does not know the suffix, or the folder does not exist."""
+    if path.suffix.lower() not in (".csv", ".parquet"):
+        raise ConfigError(f"{path}: a result is CSV or Parquet. End the name with .csv or .parquet")
+    if not path.parent.is_dir():
+        raise ConfigError(f"{path}: the folder does not exist. Create it, or name another file")
+
+
+def write_result(result: ResultTable, path: Path) -> None:
+    """Write the whole file, or leave the path as it is. Raises: ConfigError."""
+    require_result_path(path)
+    draft = path.with_name(f".comity-{secrets.token_hex(8)}")
+    try:
+        with draft.open("xb") as file:
+            take_rights(draft, path)
+            if path.suffix.lower() == ".csv":
+                file.write(_csv(result.table))
+            else:
+                importlib.import_module("pyarrow.parquet").write_table(result.table, file)
+            file.flush()
+            os.fsync(file.fileno())
+        draft.replace(path)
+    except OSError as exc:
+        raise ConfigError(f"{path} cannot be written: {exc.strerror}. Name another file") from exc
+    finally:
+        with suppress(OSError):
+            draft.unlink()
+
+
+def _csv(table: Any) -> bytes:
+    def cell(value: object) -> str:
+        if isinstance(value, str):
+            inert = _FORMULA.sub(lambda start: f"{start[1]}'{start[2]}" if start[2] else start[0], value)
+            return '"' + inert.replace('"', '""') + '"'
+        return "" if value is None else _plain(value)
+
+    rows = [table.column_names, *(row.values() for row in table.to_pylist())]
+    text = "".join(",".join(map(cell, row)) + "\r\n" for row in rows)
+    # Spreadsheets know UTF-8 only by its mark.
+    return text.encode("ascii" if text.isascii() else "utf-8-sig")

@@ -1,0 +1,125 @@
+"""Checks the words of a question before sqlglot parses them.
+
+sqlglot takes exponential time for some nested forms, and its releases read keywords and functions differently. So its
+parser gets only a few keywords. Every other word is a quoted name, and every function is one that it does not know.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from sqlglot.tokens import Token, TokenType
+
+from comity.protocol.pooling.figures import QuestionError
+
+NESTING_MAX: Final = 12
+"""Brackets and CASE within each other. The parser needs some thirty frames of the stack for each."""
+NEGATIONS_MAX: Final = 64
+"""The parser recurses for each NOT."""
+CALL: Final = "call_"
+"""The prefix that hides a function's name from sqlglot."""
+EXAMPLE: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
+ONE_TABLE: Final = "ask one SELECT about one table. A site joins its tables before it offers them"
+TOO_DEEP: Final = "the question is too long or too deeply nested: split it into several questions"
+
+_CLAUSE: Final = re.compile("SELECT|FROM|WHERE|GROUP BY|HAVING|ORDER BY|LIMIT|OFFSET")
+_KEPT: Final = re.compile(
+    r"ALL|AND|AS|ASC|BETWEEN|CASE|DESC|DISTINCT|ELSE|END|FALSE|IN|IS|ISNULL|LIKE|NOT|NOTNULL|NULL|OR|THEN|TRUE|WHEN"
+    r"|[-+*/(),.<>=]|//|::|\|\||[<>!=]=|<>"
+)
+_PAIR: Final = re.compile(r"NULLS (FIRST|LAST)|WITHIN GROUP|(CAST|EXTRACT) \(|DATE '")
+_TYPE: Final = re.compile(
+    "(BIG|SMALL)?INT|INTEGER|DOUBLE( PRECISION)?|FLOAT|REAL|DECIMAL|NUMERIC|VARCHAR|TEXT|DATE|BOOL(EAN)?"
+)
+_INSTEAD: Final = {
+    **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
+    **dict.fromkeys(("OVER (", "QUALIFY", "WINDOW"), "compute shares and ranks from the result"),
+    **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "ask for the totals in a second question"),
+    **dict.fromkeys(("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"),
+    **dict.fromkeys(("^", "**"), "write pow(x, 2)"),
+    "FILTER (": "move the condition to WHERE, or group by it",
+    "ILIKE": "write LIKE 'I2%', or list the values with IN",
+    "%": "write bins as in age // 10 * 10",
+    "`": "put names in double quotes",
+}
+_CONSTANTS: Final = {TokenType.STRING: "'", TokenType.NUMBER: "0", TokenType.IDENTIFIER: '"'}
+
+
+def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
+    """The tokens for the parser, without comments and last semicolons. Raises: QuestionError."""
+    words = [
+        _CONSTANTS.get(token.token_type) or " ".join(sql[token.start : token.end + 1].upper().split())
+        for token in tokens
+    ]
+    while words[-1:] == [";"]:
+        words.pop()
+    if words[:1] != ["SELECT"]:
+        raise QuestionError(f"a question is one SELECT, such as: {EXAMPLE}")
+    padded = ["", "", *words, "", "", "", "", ""]
+    plain = [
+        Token(*_plain(token, padded[place : place + 8]), token.line, token.col, token.start, token.end)
+        for place, token in enumerate(tokens[: len(words)])
+    ]
+    _require_flat(words)
+    return plain
+
+
+def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
+    earlier, before, word, after = around[:4]
+    if instead := _INSTEAD.get(word) or _INSTEAD.get(f"{word} {after}"):
+        raise QuestionError(f"a question cannot have {word}: {instead}")
+    is_type = before in ("AS", "::") and _TYPE.fullmatch(word)
+    reasons_to_keep = (
+        token.token_type in _CONSTANTS and after != "(",
+        _CLAUSE.fullmatch(word) or _KEPT.fullmatch(word),
+        _PAIR.fullmatch(f"{before} {word}") or _PAIR.fullmatch(f"{word} {after}"),
+        is_type and re.match(r"(?!\()|\(0(,0)?\)", "".join(around[3:])),
+    )
+    if any(reasons_to_keep):
+        return token.token_type, token.text
+    if not word.isidentifier():
+        raise QuestionError(f"a question cannot have {token.text!r:.40} in line {token.line}: correct or remove it")
+    if after == "(":
+        return TokenType.VAR, CALL + token.text
+    return TokenType.STRING if (earlier, before) == ("EXTRACT", "(") else TokenType.IDENTIFIER, token.text
+
+
+def _require_flat(words: Sequence[str]) -> None:
+    opened, clauses = list[str](), Counter[str]()
+    for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
+        if word in ("(", "CASE"):
+            opened.append(before if word == "(" else word)
+        elif word == ("END" if opened[-1:] == ["CASE"] else ")"):
+            del opened[-1:]
+        if len(opened) > NESTING_MAX:
+            raise QuestionError(TOO_DEEP)
+        if {before, word, after} <= {"+", "-"}:
+            raise QuestionError(TOO_DEEP)
+        if (before, word) == ("DISTINCT", "FROM"):
+            raise QuestionError("a question cannot have DISTINCT FROM: write x <> 1 OR x IS NULL")
+        if (*opened[-1:], word) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
+            continue
+        if _CLAUSE.fullmatch(word):
+            clauses[word] += 1
+            if clauses[word] + len(opened) > 1:
+                raise QuestionError(f"{word} stands twice, or within brackets or CASE: {ONE_TABLE}")
+    if words.count("NOT") > NEGATIONS_MAX:
+        raise QuestionError(TOO_DEEP)
+
+
+def selected_texts(sql: str, tokens: Sequence[Token]) -> list[str]:
+    """Each item of the SELECT as it is written, without comments."""
+    texts, depth, end = [""], 0, 0
+    for token in tokens[1:]:
+        depth += (token.token_type == TokenType.L_PAREN) - (token.token_type == TokenType.R_PAREN)
+        if (depth, token.token_type) == (0, TokenType.FROM):
+            break
+        if (depth, token.token_type) == (0, TokenType.COMMA):
+            texts.append("")
+        else:
+            texts[-1] += " " * (token.start > end) + sql[token.start : token.end + 1]
+        end = token.end + 1
+    return [text.strip() for text in texts if text]

@@ -1,0 +1,303 @@
+"""Reads a question into a small tree of its own, by an allow-list over sqlglot's nodes and their arguments."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from sqlglot.dialects.duckdb import DuckDB
+from sqlglot.errors import ParseError, TokenError
+
+from comity.protocol.pooling.figures import QuestionError
+from comity.protocol.pooling.records import QUESTION_CHARS_MAX
+from comity.steps.pooling.sql_tokens import CALL, EXAMPLE, ONE_TABLE, TOO_DEEP, plain_tokens, selected_texts
+
+DEPTH_MAX: Final = 40
+"""Operators within each other. All walks of a tree recurse."""
+SIZE_MAX: Final = 3 * QUESTION_CHARS_MAX
+"""The nodes and characters of a tree. Aliases that name each other could double it again and again."""
+ITEMS_MAX: Final = 200
+"""Items of one clause: a baseline table with five figures for each of forty measures."""
+COMPARISONS: Final = {"EQ": "=", "NEQ": "<>", "LT": "<", "LTE": "<=", "GT": ">", "GTE": ">="}
+_BINARY: Final = COMPARISONS | {"Add": "+", "Sub": "-", "Mul": "*", "Div": "/", "IntDiv": "//", "DPipe": "||", "Is": "IS", "Like": "LIKE"}
+_ARGUMENTS: Final = {
+    **dict.fromkeys((*_BINARY, "And", "Or", "Extract", "WithinGroup"), "this expression"),
+    **dict.fromkeys(("Is", "Like"), "this expression negate"),
+    **dict.fromkeys(("Div", "DPipe"), "this expression safe"),
+    **dict.fromkeys(("Paren", "Not", "Neg", "Boolean", "From", "Where", "Having", "TableAlias", "DataTypeParam", "Var"), "this"),
+    **dict.fromkeys(("In", "Anonymous", "DataType"), "this expressions"),
+    **dict.fromkeys(("Distinct", "Order"), "expressions"),
+    **dict.fromkeys(("Limit", "Offset"), "expression"),
+    **dict.fromkeys(("Alias", "Table"), "this alias"),
+    **dict.fromkeys(("Null", "Star"), ""),
+    "Select": "expressions from_ where group having order limit offset",
+    "Between": "this low high",
+    "Case": "this ifs default",
+    "If": "this true",
+    "Cast": "this to",
+    "Column": "this table",
+    "Group": "expressions all",
+    "Identifier": "this quoted",
+    "Literal": "this is_string",
+    "Ordered": "this desc nulls_first",
+}
+"""The classes of sqlglot that a question may have, each with the arguments that may be set."""
+_INSTEAD: Final = {
+    "joins": ONE_TABLE,
+    "db": "write only the name of the table",
+    "distinct": "write GROUP BY ALL, and add count(*)",
+    "Tuple": "write the keys without brackets, and compare one key at a time",
+}
+_SYNONYMS: Final = {
+    "mean": "avg", "variance": "var_samp", "stddev": "stddev_samp", "quantile": "quantile_disc", "datetrunc": "date_trunc",
+    "datepart": "date_part", "ifnull": "coalesce", "substring": "substr", "power": "pow", "ceiling": "ceil",
+}
+NUMBER: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{0,18})?([eE][-+]?[0-9]{1,2})?")
+_TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLEAN|DECIMAL(\([0-9,]{1,5}\))?")
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """An expression. `kind` is an operator of SQL, or a word in lower case, such as `call`, `name` or `number`.
+
+    `text` is the name of a function, a column or a type, or a constant. A `case` has pairs of condition and value, and
+    then its last value.
+    """
+
+    kind: str
+    parts: tuple[Node, ...] = ()
+    text: str = ""
+    size: int = field(init=False, compare=False)
+    depth: int = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "size", 1 + len(self.text) + sum(part.size for part in self.parts))
+        object.__setattr__(self, "depth", 1 + max((part.depth for part in self.parts), default=0))
+        require_small([self])
+        if self.depth > DEPTH_MAX:
+            raise QuestionError(TOO_DEEP)
+
+    def walk(self) -> Iterator[Node]:
+        waiting = [self]
+        while waiting:
+            yield (node := waiting.pop())
+            waiting += reversed(node.parts)
+
+    def texts(self, kind: str) -> list[str]:
+        """The distinct texts of all nodes of one kind."""
+        return list(dict.fromkeys(node.text for node in self.walk() if node.kind == kind))
+
+
+def require_small(nodes: Iterable[Node]) -> None:
+    if sum(node.size for node in nodes) > SIZE_MAX:
+        raise QuestionError(TOO_DEEP)
+
+
+NULL: Final = Node("null", text="NULL")
+TRUE: Final = Node("boolean", text="TRUE")
+ALL: Final = Node("all")
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    node: Node
+    alias: str
+    written: str
+
+
+@dataclass(frozen=True, slots=True)
+class Select:
+    """A question as it is written. `order` has each expression with its direction in SQL."""
+
+    table: str
+    items: list[Item]
+    where: Node
+    groups: list[Node]
+    having: Node
+    order: list[tuple[Node, str]]
+    limit: int | None
+    offset: int
+
+
+def read_select(sql: str) -> Select:
+    """Raises: QuestionError: the text is not a SELECT of the allowed forms."""
+    tree, texts = _parsed(sql.removeprefix("\ufeff"))
+    for node in tree.walk():
+        _require_allowed(node)
+    clauses = {name: clause for name, clause in tree.args.items() if clause}
+    table: Any = clauses["from_"].this if "from_" in clauses else None
+    if (_kind(table), _kind(getattr(table, "this", None))) != ("Table", "Identifier"):
+        raise QuestionError(f"the question names no table. Write it as in: {EXAMPLE}")
+    read = _Reader(table.alias_or_name).read
+    groups, order = (clauses[name].expressions if name in clauses else () for name in ("group", "order"))
+    if max(len(texts), len(groups), len(order)) > ITEMS_MAX:
+        raise QuestionError(TOO_DEEP)
+    if len(texts) != len(tree.expressions):
+        raise QuestionError(f"the SELECT has an empty item. Write it as in: {EXAMPLE}")
+    where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
+    limit, offset = (_whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset"))
+    is_all = "group" in clauses and clauses["group"].args.get("all")
+    return Select(
+        table.name,
+        [Item(read(item.unalias()), item.alias, text) for item, text in zip(tree.expressions, texts, strict=True)],
+        where,
+        [*([ALL] if is_all else []), *map(read, groups)],
+        having,
+        [(read(key.this), _direction(key)) for key in order],
+        limit,
+        offset or 0,
+    )
+
+
+def _parsed(sql: str) -> tuple[Any, list[str]]:
+    if len(sql) > QUESTION_CHARS_MAX:
+        raise QuestionError(f"a question has at most {QUESTION_CHARS_MAX:,} characters: split it")
+    if re.search("[\0\ud800-\udfff]", sql):
+        raise QuestionError("the question is not text: save it as UTF-8")
+    dialect = DuckDB()
+    try:
+        tokens = plain_tokens(sql, dialect.tokenize(sql))
+        return dialect.parser().parse(tokens, sql)[0], selected_texts(sql, tokens)
+    except TokenError as exc:
+        raise QuestionError("the SQL cannot be read: close each quote and each comment") from exc
+    except RecursionError as exc:
+        raise QuestionError(TOO_DEEP) from exc
+    except (ParseError, AttributeError, LookupError, TypeError, ValueError) as exc:
+        # sqlglot has no error of its own for some malformed texts.
+        errors = exc.errors[:1] if isinstance(exc, ParseError) else []
+        place = "".join(f" near {error['highlight']!r:.40} in line {error['line']}" for error in errors)
+        raise QuestionError(f"the SQL cannot be read{place}. Write it as in: {EXAMPLE}") from exc
+
+
+def _kind(node: object) -> str:
+    return type(node).__name__
+
+
+def _refusal(what: str) -> QuestionError:
+    instead = _INSTEAD.get(what, f"write it as in {EXAMPLE}")
+    return QuestionError(f"a question cannot have this form of SQL ({what.lower()}): {instead}")
+
+
+def _require_allowed(node: Any) -> None:
+    if _kind(node) not in _ARGUMENTS:
+        raise _refusal(_kind(node))
+    given = {name for name, value in node.args.items() if value}
+    for name in sorted(given.difference(_ARGUMENTS[_kind(node)].split())):
+        raise _refusal(name)
+
+
+def _direction(key: Any) -> str:
+    return f"{'DESC' if key.args.get('desc') else 'ASC'} NULLS {'FIRST' if key.args.get('nulls_first') else 'LAST'}"
+
+
+def _whole(node: Node) -> int:
+    if (node.kind, node.text.isdecimal()) != ("number", True):
+        raise QuestionError("LIMIT and OFFSET take a whole number, as in LIMIT 10")
+    return int(node.text)
+
+
+@dataclass(frozen=True, slots=True)
+class _Reader:
+    table: str
+
+    def read(self, node: Any, depth: int = 0) -> Node:
+        def parts(*nodes: Any) -> tuple[Node, ...]:
+            return tuple(self.read(part, depth + 1) for part in nodes)
+
+        if depth > DEPTH_MAX:
+            raise QuestionError(TOO_DEEP)
+        match kind := _kind(node):
+            case _ if kind in _BINARY:
+                binary = Node(_BINARY[kind], parts(node.this, node.expression))
+                return Node("NOT", (binary,)) if node.args.get("negate") else binary
+            case "And" | "Or":
+                return Node(kind.upper(), parts(*node.flatten(unnest=False)))
+            case "Paren" | "Not" | "Neg" | "Cast":
+                return _unary(node, *parts(node.this))
+            case "In" if node.expressions:
+                return Node("IN", parts(node.this, *node.expressions))
+            case "Between":
+                return Node("BETWEEN", parts(node.this, node.args["low"], node.args["high"]))
+            case "Distinct":
+                return Node("distinct", parts(*node.expressions))
+            case "Anonymous":
+                return _call(node.name.removeprefix(CALL), parts(*node.expressions))
+            case "Extract":
+                return _call("date_part", parts(node.this, node.expression))
+            case "WithinGroup" if _kind(node.expression) == "Order":
+                keys = node.expression.expressions
+                return _percentile(parts(node.this, *(key.this for key in keys)), [*map(_direction, keys)])
+            case "Case":
+                subject = parts(node.this) if node.this else ()
+                pairs = (parts(branch.this, branch.args["true"]) for branch in node.args["ifs"])
+                branches = [(Node("=", (*subject, test)) if subject else test, value) for test, value in pairs]
+                last = parts(node.args["default"]) if node.args.get("default") else (NULL,)
+                return Node("case", (*(part for branch in branches for part in branch), *last))
+            case _:
+                return self._leaf(node)
+
+    def _leaf(self, node: Any) -> Node:
+        match _kind(node):
+            case "Column" if _kind(node.this) == "Identifier":
+                if node.table.casefold() not in ("", self.table.casefold()):
+                    raise QuestionError(f"the question has no table {node.table!r:.80}: write only the column")
+                is_all = (node.name.upper(), node.this.quoted) == ("ALL", False)
+                return ALL if is_all else Node("qualified" if node.table else "name", text=node.name)
+            case "Var" if node.name.upper() == "ALL":
+                return ALL
+            case "Literal" if node.is_string:
+                return Node("string", text=node.this)
+            case "Literal":
+                if not NUMBER.fullmatch(digits := node.this.replace("_", "")):
+                    raise QuestionError(f"{digits!r:.40} is not a number of at most 18 digits: correct it")
+                return Node("number", text=digits)
+            case "Boolean":
+                return Node("boolean", text=str(node.this).upper())
+            case "Null":
+                return NULL
+            case "Star":
+                return Node("star")
+            case other:
+                raise _refusal(other)
+
+
+def _unary(node: Any, operand: Node) -> Node:
+    match _kind(node):
+        case "Not":
+            return Node("NOT", (operand,))
+        case "Neg" if operand.kind == "number":
+            return Node("number", text=f"-{operand.text}".removeprefix("--"))
+        case "Neg":
+            return Node("minus", (operand,))
+        case "Cast":
+            target = node.args["to"]
+            digits = ",".join(parameter.name for parameter in target.expressions)
+            name = getattr(target.this, "name", "") + (f"({digits})" if digits else "")
+            if not _TYPE.fullmatch(name):
+                raise QuestionError("cast only to INTEGER, BIGINT, DOUBLE, DECIMAL, VARCHAR, DATE or BOOLEAN")
+            return Node("cast", (operand,), name)
+        case _:
+            return operand
+
+
+def _call(written: str, arguments: tuple[Node, ...]) -> Node:
+    name = _SYNONYMS.get(written.lower(), written.lower())
+    match name, arguments:
+        case "date_part", (Node("string", _, unit), day) if unit.lower() in ("year", "quarter", "month"):
+            return Node("call", (day,), unit.lower())
+        case "substr", (text, Node("number", _, "1"), length) if length.text.isdecimal():
+            return Node("call", (text, length), "left")
+        case "if", (_, _, _):
+            return Node("case", arguments)
+        case _:
+            return Node("call", arguments, name)
+
+
+def _percentile(parts: tuple[Node, ...], directions: list[str]) -> Node:
+    match parts, directions:
+        case (Node("call", (share,), "percentile_cont" | "percentile_disc" as name), column), ["ASC NULLS LAST"]:
+            return Node("call", (column, share), name.replace("percentile", "quantile"))
+        case _:
+            raise QuestionError("a question cannot have this WITHIN GROUP: write quantile_cont(days, 0.25)")
