@@ -48,7 +48,7 @@ _TELLING: Final[tuple[tuple[str, frozenset[str]], ...]] = (
     (COALITION, frozenset({"members", "records", "draft"})),
     (ROOTS, _ROOTS),
     (TAXONOMY, frozenset({"classes"})),
-    (POLICY, frozenset({"rules", "assets", "purposes"})),
+    (POLICY, frozenset({"rules", "assets", "purposes", "tables"})),
     (SETTINGS, frozenset({"listen"})),
 )
 """Keys that only files of one kind have. A coalition file also has all keys of a roots file."""

@@ -123,7 +123,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         if found is not None:
             problem = (
                 "needs an upgrade"
-                if found.what in ("each_version", "recognises", "sealed")
+                if found.what in ("each_version", "recognises", "sealed", "tables")
                 else "is too large"
             )
             said = f"the policy {entry.name} {problem}: {in_words(found)}"
@@ -191,6 +191,9 @@ def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
     names = [entry.name for entry in policies]
     if len(set(names)) != len(names):
         raise ConfigError("two policies have the same name: change `name` in one of them")
+    tables = [terms.name for entry in policies for terms in entry.policy.tables]
+    for name in (name for name in tables if tables.count(name) > 1):
+        raise ConfigError(f"two policies describe the table {name}: remove its [[tables]] from one of them")
     return tuple(digest_of(entry.policy) for entry in policies)
 
 

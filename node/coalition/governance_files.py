@@ -29,6 +29,7 @@ from comity.node.coalition.governance_forms import (
     TaxonomyFile,
 )
 from comity.node.coalition.rule_lines import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
+from comity.node.coalition.table_terms import entries_for, read_tables
 from comity.node.coalition.warnings import FileWarning, warnings_among
 from comity.node.home.owner_files import read_file, read_toml
 from comity.protocol.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
@@ -315,20 +316,19 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     for rule in read.sentences:
         if f'@id("{rule}")' not in rules:
             raise document.error(("sentences", rule), f"{rules_path} has no rule with this @id")
-    for index, entry in enumerate(read.releases):
-        if entry.each_version and not entry.approvals:
-            said = "each_version needs approvals: name the class of authority that approves each version"
-            raise document.error(("releases", index, "each_version"), said)
+    _require_approvals(document, read)
+    tables = read_tables(document, read.tables)
+    purpose = "research" if tables and not assets else "operations"
     policy = Policy(
         salt=secrets.token_bytes(SALT_BYTES),
         language="cedar-4",
         rules=rules,
-        assets=lines.assets,
+        assets=lines.assets + entries_for(tables, assets),
         purposes=tuple(
             Purpose(
                 name=e.name, columns=tuple(map(column_spelled, e.columns)), ways=least_harmful_first(e.ways)
             )
-            for e in read.purposes or ([] if read.rules else [PurposeEntry("operations")])
+            for e in read.purposes or ([] if read.rules else [PurposeEntry(purpose)])
         ),
         observers=tuple(sorted(set(read.observers))),
         weight_min=read.weight_min,
@@ -346,10 +346,18 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         ),
         sealed=tuple(sorted(set(read.sealed))),
         recognises=_recognitions(document, path.parent, read.recognises, texts),
-        critical=tuple(name for name in ("recognises", "sealed") if getattr(read, name)),
+        tables=tables,
+        critical=tuple(name for name in ("recognises", "sealed", "tables") if getattr(read, name)),
     )
     lines.check(policy)
     return PolicySource(read.name, policy, rules_path, lines)
+
+
+def _require_approvals(document: TomlDocument, read: PolicyFile) -> None:
+    for index, entry in enumerate(read.releases):
+        if entry.each_version and not entry.approvals:
+            problem = "each_version needs approvals: name the class of authority that approves each version"
+            raise document.error(("releases", index, "each_version"), problem)
 
 
 def _recognitions(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import date
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
@@ -25,6 +25,7 @@ from comity.protocol.limits import (
     RECOGNITIONS_MAX,
     TERMS_MAX,
 )
+from comity.protocol.pooling.terms import LEAST_GROUP, QUESTIONS_PER_DAY, TABLES_MAX, VALUES_MAX, LeastGroup, PerDay
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.ways import WAYS, Way
@@ -177,6 +178,51 @@ class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     until: date | None = None
 
 
+_Places: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=9)]
+_Values: TypeAlias = Annotated[tuple[Any, ...], msgspec.Meta(min_length=1, max_length=VALUES_MAX)]
+
+
+class KeyEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    type: str
+    places: _Places | None = None
+    values: _Values = ()
+
+
+class MeasureEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    type: str
+    places: _Places | None = None
+    bins: tuple[int | float, ...] | dict[str, int | float] = ()
+
+
+class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A table that sites may offer for pooled queries: `[[tables]]` in `policy.toml`.
+
+    Attributes:
+        name: The name that questions write after `FROM`.
+        person: The column that identifies a person. Without it, each row counts as a person.
+        keys: The columns to group and filter by, each with its type or all its values, as in
+            `{ ward = "text", sex = ["female", "male"] }`. The types are `text`, `integer`, `float`, `date`, `boolean`
+            and `{ type = "decimal", places = 2 }`.
+        measures: The columns to sum, as in `{ days = "integer" }`. A median needs bins:
+            `{ type = "integer", bins = [0, 10, 100] }`, or `bins = { from = 0, to = 100, step = 5 }`.
+        least_group: The fewest persons behind a figure that leaves a site. The default and the minimum is 5.
+        askers: The members that may ask. By default all may.
+        approval: The class of authority that approves each answer at its site.
+        zeros: Whether an answer may show that a group is empty.
+        questions_per_day: The questions of one member that a site answers in a day. The default is 500.
+    """
+
+    name: Code
+    person: _Column | None = None
+    keys: dict[_Column, str | _Values | KeyEntry] = {}
+    measures: dict[_Column, str | MeasureEntry] = {}
+    least_group: LeastGroup = LEAST_GROUP
+    askers: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)] = ()
+    approval: ClassName | None = None
+    zeros: bool = False
+    questions_per_day: PerDay = QUESTIONS_PER_DAY
+
+
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A policy: the top level of `policy.toml`.
 
@@ -187,7 +233,8 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         assets: The governed assets, as `[[assets]]`.
         column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
             `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
-        purposes: The purposes of steps, as `[[purposes]]`. Without `rules`, the default is `operations`.
+        purposes: The purposes of steps, as `[[purposes]]`. Without `rules`, the default is `operations`, or
+            `research` if the policy has only tables.
         observers: The members whose failed checks count against assets of others.
         weight_min: The weight that an intent must reach, in parts per million.
         observation_weight: The weight that is added for each other member that found the intent or its inputs good.
@@ -195,6 +242,8 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
         sealed: The data classes whose versions are encrypted, with the classes within them.
         recognises: The coalitions whose vouchers count, as `[[recognises]]`.
+        tables: The tables for pooled queries, as `[[tables]]`. Their answers have the data class `answers`, and
+            pooled results `pooled`, unless an entry matches `*/_answers/**` or `*/_pooled/**`.
     """
 
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)] = ""
@@ -209,6 +258,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[RecognitionEntry, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
+    tables: Annotated[tuple[TableEntry, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
 
 
 WANTED: Final = {
@@ -221,7 +271,7 @@ WANTED: Final = {
     "data_class": "a class in lower case, e.g. health/released",
     "each_version": "true or false",
     "issuers": "a list of members' domains",
-    "name": "a name in lower case; of a purpose with letters, digits and underscores",
+    "name": "a name in lower case; of a purpose or a table with letters, digits and underscores",
     "observers": "a list of members' domains",
     "pattern": "an asset id, or a pattern such as */released or clinic-north.example/**; a star is a whole part",
     "purposes": "a list of tables, each begun with [[purposes]]",
@@ -255,4 +305,17 @@ WANTED_OF_POLICY: Final = {
     "roots": "the path of a roots file, relative to this file",
     "tier": "a trust tier from 0 to 3",
     "until": "a day without quotes, such as 2028-01-01",
+    "tables": f"a list of at most {TABLES_MAX} tables, each begun with [[tables]]",
+    "person": "the name of one column",
+    "keys": 'columns with their type or their values, such as { ward = "text", sex = ["female", "male"] }',
+    "measures": 'columns with their type, such as { days = "integer" }',
+    "type": "one of text, integer, decimal, float, date and boolean, in quotes",
+    "places": "an integer from 0 to 9",
+    "values": f"a list of 1 to {VALUES_MAX} values",
+    "bins": "ascending numbers such as [0, 10, 100], or { from = 0, to = 100, step = 5 }",
+    "least_group": f"an integer from {LEAST_GROUP} to 1000000",
+    "askers": "a list of one or more members' domains; without this line, all members may ask",
+    "approval": 'one class of authority, such as "data-protection-officer"',
+    "zeros": "true or false",
+    "questions_per_day": "an integer from 1 to 1000000",
 }

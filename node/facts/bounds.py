@@ -20,6 +20,7 @@ _SAID: Final = {
     "each_version": "a release has each_version, and the coalition's rules do not know it yet",
     "recognises": "it recognises a coalition, and the coalition's rules do not know vouchers yet",
     "sealed": "it seals data, and the coalition's rules do not know sealing yet",
+    "tables": "it has tables for pooled queries, and the coalition's rules do not know them yet",
     "inputs": "an asset is made from {count} versions, each partition counted, and the coalition's rules allow {most}",
 }
 _ROOM: Final = 16_384

@@ -20,6 +20,7 @@ from comity.node.coalition.governance_forms import (
     PurposeEntry,
     RecognitionEntry,
     ReleaseEntry,
+    TableEntry,
 )
 from comity.node.messages.catalogue import Family, page_for
 from comity.protocol.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
@@ -39,6 +40,7 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
     PurposeEntry,
     RecognitionEntry,
     ReleaseEntry,
+    TableEntry,
     ClassEntry,
 )
 _GROUPS: Final = {

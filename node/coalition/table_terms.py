@@ -1,0 +1,174 @@
+"""The `[[tables]]` of a policy file: reads them as terms, doubts their names, and says them in words."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from itertools import pairwise
+from typing import Any, Final, cast, get_args
+
+from msgspec.structs import replace
+
+from comity.attestation.policy.classification import Doubt
+from comity.attestation.policy.releases import class_within
+from comity.node.coalition.governance_forms import KeyEntry, MeasureEntry, TableEntry
+from comity.node.messages.escaping import named
+from comity.protocol.governance import AssetRule, Policy
+from comity.protocol.identifiers import pattern_within
+from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
+from comity.protocol.pooling.records import ANSWERS, POOLED
+from comity.protocol.pooling.terms import EDGES_MAX, Column, ColumnType, Terms
+from comity.protocol.toml_document import Key, TomlDocument, nearest
+
+ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
+_TYPES: Final = get_args(ColumnType)
+_TYPE_OF: Final[dict[type, str]] = {str: "text", int: "integer", bool: "boolean", float: "float", date: "date"}
+_EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
+
+
+def entries_for(tables: Sequence[Terms], written: Sequence[AssetRule]) -> tuple[AssetRule, ...]:
+    """The entries for answers and pooled results that a policy with some tables still needs."""
+    lacking = (entry for entry in ENTRIES if not any(pattern_within(entry.pattern, own.pattern) for own in written))
+    return tuple(lacking) if tables else ()
+
+
+def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[Terms, ...]:
+    """Raises: ConfigError: naming the line and the key."""
+    names = [entry.name for entry in entries]
+    for place, name in enumerate(names):
+        if names.index(name) != place:
+            raise document.error(("tables", place, "name"), f"{name} stands twice: rename or remove one table")
+    return tuple(_terms(document, ("tables", place), entry) for place, entry in enumerate(entries))
+
+
+def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
+    columns, spelled = dict[str, Column](), dict[str, str]()
+    for role, name in (*(("keys", name) for name in entry.keys), *(("measures", name) for name in entry.measures)):
+        try:
+            if name.casefold() == (entry.person or "").casefold():
+                raise ValueError("the person's column is neither a key nor a measure: remove it here")
+            if spelled.setdefault(name.casefold(), name) != name:
+                raise ValueError(f"letter case does not tell columns apart: write {spelled[name.casefold()]}")
+            columns[name] = _key(name, entry.keys[name]) if role == "keys" else _measure(name, entry.measures[name], columns.get(name))
+        except ValueError as exc:
+            raise document.error((*key, role, name), str(exc)) from exc
+    if not 0 < len(columns) <= COLUMNS_MAX:
+        raise document.error(key, f'a table has 1 to {COLUMNS_MAX} keys and measures, as in keys = {{ ward = "text" }}')
+    return Terms(
+        name=entry.name, columns=tuple(columns.values()), person=entry.person, least_group=entry.least_group,
+        askers=tuple(sorted(set(entry.askers))), approval=entry.approval, zeros=entry.zeros, questions_per_day=entry.questions_per_day,
+    )
+
+
+def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
+    if entry.type not in _TYPES:
+        raise ValueError(f"no type {entry.type!r:.40}; {nearest(entry.type.lower(), _TYPES)}")
+    if (entry.type == "decimal") == (entry.places is None):
+        raise ValueError('a decimal needs places, and no other type has them: write { type = "decimal", places = 2 }')
+    return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
+
+
+def _key(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
+    if isinstance(written, tuple):
+        written = KeyEntry(_TYPE_OF.get(written[0].__class__, "text"), values=written)
+    entry = KeyEntry(written) if isinstance(written, str) else written
+    column = _typed(name, entry)
+    return replace(column, key=True, values=tuple(dict.fromkeys(_value(column, value) for value in entry.values)))
+
+
+def _value(column: Column, value: object) -> str:
+    """A listed value as SQL casts it to text."""
+    text = str(value)
+    with suppress(ValueError, ArithmeticError):
+        match column.type, _TYPE_OF.get(type(value)):
+            case "text", "text" if 0 < len(text) <= COLUMN_CHARS_MAX:
+                return text
+            case "integer", "integer" if abs(int(text)) < 2**63:
+                return text
+            case "boolean", "boolean":
+                return text.lower()
+            case "date", "date" | "text":
+                return date.fromisoformat(text).isoformat()
+            case "float", "integer" | "float":
+                return repr(float(text))
+            case "decimal", "integer" | "float" if round(Decimal(text), column.places) == Decimal(text):
+                return f"{Decimal(text):.{column.places}f}"
+            case _:
+                pass
+    raise ValueError(f"{value!r:.80} is not a value of the type {column.type}: list values of one type, and no empty one")
+
+
+def _measure(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
+    entry = MeasureEntry(written) if isinstance(written, str) else written
+    column = _typed(name, entry)
+    if column.sql_type != (key or column).sql_type:
+        raise ValueError("this column has another type as a key: give it one type")
+    return Column(name, column.type, key=key is not None, measure=True, places=column.places, values=(key or column).values, edges=_edges(entry.bins))
+
+
+def _steps(bins: dict[str, int | float]) -> list[int | float]:
+    names = ("from", "to", "step")
+    for name in sorted(bins.keys() - names):
+        raise ValueError(f"bins have no key {name!r:.40}; {nearest(name, names)}")
+    for name in sorted(names - bins.keys()):
+        raise ValueError(f"the bins lack `{name}`: write them as in {{ from = 0, to = 100, step = 5 }}")
+    return [bins[name] for name in names]
+
+
+def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, ...]:
+    numbers = _steps(bins) if isinstance(bins, dict) else bins
+    edges = [Decimal(str(number)) for number in numbers]
+    if not all(_EDGE.fullmatch(f"{edge:f}") for edge in edges):
+        raise ValueError("write the edges of bins with at most 18 digits. The first and the last bin have no end")
+    if isinstance(bins, dict):
+        start, end, step = edges
+        if min(step, end - start) <= 0:
+            raise ValueError("bins ascend: write them as in { from = 0, to = 100, step = 5 }")
+        edges = [*(edge for count in range(EDGES_MAX) if (edge := start + count * step) < end), end]
+    if len(edges) > EDGES_MAX:
+        raise ValueError(f"bins have at most {EDGES_MAX} edges: choose wider bins")
+    if edges != sorted(set(edges)):
+        raise ValueError("bins ascend: write each edge once, as in [0, 10, 100]")
+    return tuple(f"{edge.normalize():f}" for edge in edges)
+
+
+def table_doubts(policy: Policy, every: Iterable[Policy], members: Sequence[str], classes: Sequence[str]) -> Iterator[Doubt]:
+    """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
+    released = [release.data_class for other in every for release in other.releases]
+    for place, terms in enumerate(policy.tables):
+        for name in (name for name in terms.askers if members and name not in members):
+            yield Doubt(("tables", place, "askers"), "unknown_member", f"no member is {name}", nearest(name, members))
+        for name in (name for name in filter(None, [terms.approval]) if classes and name not in classes):
+            yield Doubt(("tables", place, "approval"), "name_unpublished", f"no class of authority is {name}", nearest(name, classes))
+        fitting = [entry for entry in policy.assets if pattern_within(f"*/{ANSWERS}/{terms.name}/*", entry.pattern)]
+        for entry in fitting[:1] if released else ():
+            if not any(class_within(entry.data_class, name) for name in released):
+                hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
+                message = f"no release covers the answers about {terms.name}, so none can leave a site"
+                yield Doubt(("tables", place, "name"), "answers_unreleased", message, hint)
+
+
+def terms_in_words(terms: Terms) -> list[str]:
+    """All of the terms, in a line for each subject, so that a change shows as changed lines."""
+    lines = [
+        f"The column {named(terms.person)} identifies a person." if terms.person else "Each row counts as a person.",
+        f"A figure leaves a site only if at least {terms.least_group} persons are behind it.",
+        "An answer may show that a group is empty." if terms.zeros else "An empty group looks like a small group.",
+        f"{', '.join(terms.askers) or 'All members'} may ask. The daily limit of questions is {terms.questions_per_day} for each member.",
+        f"A person of the class {terms.approval} approves each answer at its site." if terms.approval else "Answers need no approval, unless a site asks for it.",
+    ]
+    for column in terms.columns:
+        roles = [*["group and filter by"] * column.key, *["sum"] * column.measure]
+        parts = [column.type + (f" with {column.places} places" if column.type == "decimal" else "")]
+        parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
+        parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []
+        lines.append(f"Questions may {', and '.join(roles) or 'count'} {named(column.name)}: {'; '.join(parts)}.")
+    return lines
+
+
+def _bins_in_words(edges: Sequence[str]) -> str:
+    widths = {Decimal(upper) - Decimal(lower) for lower, upper in pairwise(edges)}
+    return f"of {widths.pop():f} from {edges[0]} to {edges[-1]}" if len(widths) == 1 else f"at {', '.join(edges)}"
