@@ -97,6 +97,15 @@ FILES: Final = (
     File(r"rules\.sha256", "left out", "anew", "only a local node has it"),
     File(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
     File(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
+    File(r"pooling/[0-9a-f]{64}\.offer", "copied", "returns"),
+    File(
+        r"pooling/[0-9a-f]{64}\.figures",
+        "large",
+        "returns",
+        "a site shows what has left",
+        withdrawal="erased",
+    ),
+    File(r"pooling/.+\.memory(-.+)?", "left out", "lost", "a copy would lack the answers since the backup"),
     File(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
     File(r"logs/.+", "left out", "lost"),
     # Keys and secrets. The holder of a backup cannot sign, and cannot call the API.

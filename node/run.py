@@ -50,6 +50,7 @@ from comity.node.opening import (
     read_home_contents,
     read_membership,
 )
+from comity.node.pooling.site import Site
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
@@ -415,6 +416,13 @@ class _Node:
         nursery.start_soon(part.upkeep.follow_periods)
         nursery.start_soon(carry, service)
         nursery.start_soon(self._witness, part.witnessing)
+        nursery.start_soon(self._answer_questions, service)
+
+    async def _answer_questions(self, service: Service) -> None:
+        # The runner of a site needs the local API.
+        await self._served.wait()
+        service.replying = partial(self.site.reply, service)
+        await self.site.follow(service)
 
     async def _witness(self, witnessing: Witnessing) -> None:
         # The witnesses of one coalition may be the members of another.
@@ -482,6 +490,10 @@ class _Node:
         return Runners(self.house.home, self.house.config)
 
     @cached_property
+    def site(self) -> Site:
+        return Site(self.runners, self.nursery)
+
+    @cached_property
     def invitations(self) -> Invitations:
         return Invitations(self.house.home, self._hostings, self.nursery)
 
@@ -504,6 +516,7 @@ class _Node:
             self.runners,
             part.witnessing,
             self.invitations,
+            self.site,
         )
         return RequestContext(service, around)
 

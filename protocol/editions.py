@@ -156,8 +156,7 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield Excess("vote_bytes", size, bounds.vote_bytes)
         case Permit():
             yield Excess("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)
-            for claim in body.claims:
-                yield Excess("ranges", len(claim.extent.columns), bounds.ranges)
+            yield from (Excess("ranges", len(claim.extent.columns), bounds.ranges) for claim in body.claims)
         case Start():
             yield Excess("last", bool(body.last), second)
         case Actuation():

@@ -8,7 +8,7 @@ Spec: docs/spec/peer.md.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -18,6 +18,7 @@ from comity.protocol.extracts import Statement
 from comity.protocol.identifiers import AssetId, Code, Digest, Natural, Realm, ShortText
 from comity.protocol.limits import (
     ASK_RECORDS_MAX,
+    CHAIN_MAX,
     FETCH_IDS_MAX,
     FRAME_BYTES_MAX,
     KEYS_MAX,
@@ -31,6 +32,7 @@ from comity.protocol.limits import (
     VOTED_MAX,
     VOUCHED_MAX,
 )
+from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.vouchers import ToVouch, VoucherStatement
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
@@ -42,6 +44,7 @@ _Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=64)]
 Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 """Text for a log. It may quote unreadable input, so it may hold any characters."""
 Incarnation: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
+AnswerState: TypeAlias = Literal["answered", "working", "waits", "declined"]
 
 
 class AskFrame(Form, frozen=True, tag="ask", tag_field="frame"):
@@ -224,6 +227,29 @@ class AskVoucherFrame(Form, frozen=True, tag="ask_voucher", tag_field="frame"):
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
 
 
+class AskAnswerFrame(Form, frozen=True, tag="ask_answer", tag_field="frame"):
+    """Please send your answer to this question of mine. `records` are the question and its credentials.
+
+    Attributes:
+        pooled: the version of your answer that I have pooled already.
+        again: send only an answer that has left before, and make no new one.
+    """
+
+    question: Digest
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=CHAIN_MAX + 1)] = ()
+    pooled: Digest | None = None
+    again: bool = False
+
+
+class AnswerFrame(Form, frozen=True, tag="answer", tag_field="frame"):
+    """A site's answer with its records, or else its state. A `reason` names no rule and no value of the site."""
+
+    state: AnswerState
+    reason: Detail = ""
+    sidecar: bytes = b""
+    file: FiguresFile | None = None
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -243,6 +269,7 @@ Request: TypeAlias = (
     | CosignFrame
     | AskKeysFrame
     | AskVoucherFrame
+    | AskAnswerFrame
 )
 Answer: TypeAlias = (
     VoteFrame
@@ -253,6 +280,7 @@ Answer: TypeAlias = (
     | VotesFrame
     | CosignedFrame
     | KeysFrame
+    | AnswerFrame
     | ProblemFrame
 )
 Frame: TypeAlias = Request | Answer

@@ -242,7 +242,8 @@ class Policy(Form, frozen=True):
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
     who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
     versions are encrypted. `recognises` are the coalitions whose vouchers count. `tables` are the terms of pooled
-    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it rejects the policy.
+    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it
+    rejects the policy.
     """
 
     salt: Salt

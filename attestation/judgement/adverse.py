@@ -36,6 +36,7 @@ from comity.protocol.governance import Credential, OwnerPolicy, Suspension
 from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.outcome import Parameter
+from comity.protocol.pooling.records import Offer
 from comity.protocol.state import NODES, ORGANIZATION, TAKING_BACK, number_key, signed_as
 from comity.protocol.tickets import is_second_run, ticket_named
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
@@ -447,8 +448,8 @@ def may_take_back(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozen
     Args:
         links: records by id, among them the target's chain.
     """
-    # A carrier must be able to withdraw a voucher after its node has got a new key.
-    keys = {ORGANIZATION, NODES if isinstance(target.body, Voucher) else target.header.key}
+    # A member must be able to withdraw a voucher or an offer after its node has got a new key.
+    keys = {ORGANIZATION, NODES if isinstance(target.body, Voucher | Offer) else target.header.key}
     above = target.authority
     while above is not None and (link := links.get(above)) is not None:
         if isinstance(link.body, Credential):

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.policy.engine import CodeFacts
@@ -21,6 +23,7 @@ from comity.protocol.extracts import source_of
 from comity.protocol.governance import AssetRule, Policy, Recognition, Taxonomy
 from comity.protocol.identifiers import Code, Digest, Natural
 from comity.protocol.outcome import Need, Outcome
+from comity.protocol.pooling.records import is_for_questions, is_of_another
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 if TYPE_CHECKING:
@@ -29,17 +32,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CompiledPolicy:
-    """A policy that the epoch names, compiled, and the edition by which it is read."""
+    """A policy that the epoch names, compiled, and the edition by which it is read.
+
+    Attributes:
+        coalition: the id of its coalition, for a policy with tables. Its entries for answers and pooled figures
+            cover only the questions of that coalition: the members of two studies learn nothing of each other.
+    """
 
     digest: bytes
     policy: Policy
     rules: CompiledRules
     edition: Edition
+    coalition: bytes = b""
 
     def rule_for(self, asset: str) -> AssetRule | None:
         """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
         if self.edition >= Edition.THIRD:
             asset = source_of(asset) or asset
+        if self.policy.tables and is_of_another(asset, self.coalition):
+            others = tuple(entry for entry in self.policy.assets if not is_for_questions(entry.pattern))
+            return msgspec.structs.replace(self.policy, assets=others).entry_for(asset)
         return self.policy.entry_for(asset)
 
     def columns_of(self, purpose: str) -> frozenset[str]:

@@ -290,7 +290,9 @@ class Holdings:
             if policy is None:
                 return None
             try:
-                bundles.append(CompiledPolicy(digest, policy, compile_rules(policy.rules), edition))
+                bundles.append(
+                    CompiledPolicy(digest, policy, compile_rules(policy.rules), edition, epoch.coalition)
+                )
             except DecodeError:
                 # The policy arrived before the epoch that names it, so its rules were not compiled then. It binds
                 # nobody.

@@ -24,11 +24,13 @@ from comity.attestation.judgement.reviews import is_person
 from comity.attestation.machines.aftermath import out_of_date, taken_back, versions_before
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.policy.releases import EVERYBODY, checks_versions, releasable
+from comity.attestation.machines.pooling import approvals_under, offer_behind
+from comity.attestation.policy.releases import EVERYBODY, Releasable, checks_versions, releasable
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Observation, Transition
 from comity.protocol.governance import Policy, Suspension
 from comity.protocol.identifiers import pattern_within, sha256
+from comity.protocol.pooling.records import LET_GO
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 RELEASED_TO: Final = "released_to"
@@ -217,12 +219,18 @@ def lacking(
         return Lacking(out_of_date=(made.body.asset,))
     policies = [bundle.policy for bundle in governance.bundles]
     state = made.header.governance
-    if state is None or not any(policy.releases for policy in policies):
+    of_answer = approvals_under(holdings, offer_behind(holdings, made))
+    if state is None or not (of_answer or any(policy.releases for policy in policies)):
         return Lacking()
     # A version is also released as what its asset is today.
     today = (rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(made.body.asset)))
     classes = tuple(sorted({*state.data_classes, *today}))
     terms = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
+    terms = Releasable(
+        terms.withheld,
+        tuple(sorted({*terms.approvals, *of_answer})),
+        tuple(sorted({*terms.each_version, *of_answer})),
+    )
     heard = [
         record
         for record in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
@@ -262,8 +270,38 @@ def agreements(
 
 
 def has_results(holdings: Holdings) -> bool:
-    """Whether any policy of the coalition, in force or not, asks for the approval of each version."""
-    return any(each.each_version for policy in holdings.every(Policy) for each in policy.body.releases)
+    """Whether any policy of the coalition, in force or not, asks for the approval of each version.
+
+    Under a policy with tables, any site can ask for the approval of its answers.
+    """
+    policies = [policy.body for policy in holdings.every(Policy)]
+    if any(policy.tables for policy in policies):
+        return True
+    return any(release.each_version for policy in policies for release in policy.releases)
+
+
+def may_let_go(
+    holdings: Holdings,
+    governance: Governance,
+    credential: bytes | None,
+    answer: VerifiedRecord[Actuation],
+    t: int,
+) -> bool:
+    """Whether a person may approve an answer: in a class that its offer asks for, or in any if it asks for none."""
+    classes = set(classes_for_version(holdings, governance, credential, answer, t))
+    return bool(classes.intersection(approvals_under(holdings, offer_behind(holdings, answer)) or classes))
+
+
+def is_let_go(holdings: Holdings, governance: Governance, answer: VerifiedRecord[Actuation], t: int) -> bool:
+    """Whether an officer lets the figures of an answer go that earlier answers hold back."""
+    for record in only(Observation, holdings.about(answer.id)):
+        if (record.body.claim, record.header.outcome, record.role) != (LET_GO, "approved", "subject"):
+            continue
+        if not _holds(holdings, record, t):
+            continue
+        if may_let_go(holdings, governance, record.authority, answer, t):
+            return True
+    return False
 
 
 def _is_for(record: AnyRecord, member: str) -> bool:

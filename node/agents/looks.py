@@ -10,15 +10,19 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final, Literal
 
+import msgspec
+
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.aftermath import versions_before
+from comity.attestation.machines.pooling import question_behind, terms_named
 from comity.attestation.machines.releasing import released
 from comity.node.agents.runners import Runners
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.copies import look_request, reason_of, results_of
 from comity.node.clearance.request import Request
 from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
+from comity.node.client.pool_client import unsealed
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.service import Service
@@ -26,8 +30,8 @@ from comity.node.facts.assets import governance_in
 from comity.node.facts.looks import classes_to_look
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import is_sealed
-from comity.node.facts.versions import held_version
-from comity.node.home import subject_indexes
+from comity.node.facts.versions import held_version, with_twins
+from comity.node.home import pool_files, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.work.keys import give
 from comity.node.views.request_data import data_of
@@ -35,6 +39,10 @@ from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Observation, ShareRelease
 from comity.protocol.governance import Credential
+from comity.protocol.pooling.figure_tables import FigureTable, figure_table
+from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
+from comity.protocol.pooling.records import is_answer
+from comity.protocol.sealing import heading_in
 from comity.protocol.spelling import column_as_written
 from comity.protocol.value_obligations import columns_of
 from comity.protocol.verified import is_a
@@ -59,7 +67,22 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
-    await service.call(_admitted, core, record, now)
+    parts = await service.call(_of_answer, core, runners.home, record, now) or await _of_table(
+        service, runners, record, now
+    )
+
+    def keep() -> None:
+        # A credential or a consent may have been withdrawn while the runner was reading.
+        _admitted(core, record, now)
+        if not core.publish([record], (), durable=True).admitted:
+            raise Refused("look_refused", "the request cannot be recorded", 409)
+
+    await service.call(keep)
+    return parts
+
+
+async def _of_table(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
+    core = service.core
     if not runners.has_data:
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
     job = await service.call(
@@ -69,15 +92,47 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     if done.code:
         hint = "`data` under [results] in node.toml has to name the store's folder, which the node may read"
         raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
-
-    def keep() -> None:
-        # A credential or a consent may have been withdrawn while the runner was reading.
-        _admitted(core, record, now)
-        if not core.publish([record], (), durable=True).admitted:
-            raise Refused("look_refused", "the request cannot be recorded", 409)
-
-    await service.call(keep)
     return done.parts
+
+
+def _of_answer(core: Core, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
+    """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
+    cleared = _admitted(core, record, now)
+    if not is_answer(cleared.request.versions[0][1].body.asset):
+        return []
+    (person,) = core.holdings.get_all([record.header.authority], Credential)
+    figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
+    rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
+    note = "This is all that would leave. Groups of too few persons are not in it."
+    return [LookPart("rows", "The answer", [note], list(figures.headings), rows, {"rows": len(rows)})]
+
+
+def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:
+    """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
+
+    Raises:
+        Refused: `data_unreadable`.
+    """
+    for core, made in with_twins(*cleared.request.versions[0]):
+        kept, question = pool_files.figures_of(home, made.id), question_behind(core.holdings, made)
+        terms = terms_named(core.holdings, question.body.terms) if question is not None else None
+        if kept is None or terms is None:
+            continue
+        if (file := kept.file).digest != made.body.content.digest:
+            continue
+        try:
+            if file.is_sealed:
+                file = unsealed(
+                    file, give(cleared, home, giving, same_bytes=False).get(heading_in(file.content))
+                )
+            if is_answer(made.body.asset):
+                return figure_table(
+                    terms, pool_answers(terms, {made.member: decode_answer_file(file.content)})
+                )
+            return figure_table(terms, msgspec.json.decode(file.content, type=Pooled))
+        except (DecodeError, msgspec.DecodeError) as exc:
+            raise Refused("data_unreadable", "the file of this version is damaged") from exc
+    raise Refused("data_unreadable", "this node keeps no figures of this version")
 
 
 def _admitted(core: Core, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:

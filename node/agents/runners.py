@@ -33,6 +33,9 @@ STOP_S: Final = 2.0
 """The time in which a runner has to give up a cancelled job. Otherwise it is ended, and its extracts are lost."""
 WALLS: Final = ("limits", "landlock", "seccomp")
 PROGRAM: Final = "comity.steps.agent_queries.runner"
+POOL: Final = "pool"
+"""The name of the runner that answers the questions of pooled queries."""
+POOL_PROGRAM: Final = "comity.steps.pooling.runner"
 
 log = structlog.get_logger("comity.node.agents")
 SHARE: Final = 0.1
@@ -157,9 +160,9 @@ class Runners:
             self.end(credential)
 
     def _new(self, credential: str) -> _Runner:
-        config, is_look = self._config, credential == LOOKED
-        places = (*(config.results_data if is_look else ()), *config.agents_data)
-        if not (places or config.agents_results):
+        config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
+        places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
+        if not (places or config.agents_results or is_pool):
             hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
             raise Refused("agents_off", "this node runs no queries", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
@@ -179,7 +182,13 @@ class Runners:
         python = self._absolute(python) or sys.executable
         # A project reads its settings from the environment, and has to find this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
-        command = [python, "-P", "-m", PROGRAM, msgspec.json.encode(settings).decode()]
+        command = [
+            python,
+            "-P",
+            "-m",
+            POOL_PROGRAM if is_pool else PROGRAM,
+            msgspec.json.encode(settings).decode(),
+        ]
         return _Runner(Program(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
 
     def _absolute(self, path: str) -> str:

@@ -121,14 +121,21 @@ class Table:
 
 def partitions_of(agent: Agent, asset: str) -> list[str]:
     """The partitions of an asset that have a version in the realm of an agent, in any coalition."""
-    heads = (standing_heads(c, asset, realm=agent.realm) for c in agent.core.coalitions)
+    return _partitions(agent.core, asset, agent.realm)
+
+
+def _partitions(core: Core, asset: str, realm: str) -> list[str]:
+    heads = (standing_heads(holder, asset, realm=realm) for holder in core.coalitions)
     return sorted({head.partition for some in heads for head in some})
 
 
 def versions_of(agent: Agent, asset: str) -> Table | None:
     """The newest versions of an asset in the realm of an agent; None if there are none."""
-    cores, realm = list(agent.core.coalitions), agent.realm
-    keys = partitions_of(agent, asset)
+    return newest_table(agent.core, asset, agent.realm)
+
+
+def newest_table(core: Core, asset: str, realm: str) -> Table | None:
+    cores, keys = list(core.coalitions), _partitions(core, asset, realm)
     found = {key: version for key in keys if (version := newest_version(cores, asset, key, realm))}
     if "" in found and len(found) > 1:
         # The asset has got partitions, or lost them. The newest version says which.
@@ -155,6 +162,13 @@ def table_of(agent: Agent, asset: str) -> Table:
         if agent.covers(asset) and not agent.reads(asset):
             hint = "you may make it, but not read it. A person delegates that with `--read PATTERN`"
         raise Refused("table_unknown", f"you may query no table {name!r:.120}", 404, hint)
+    require_usable(agent.core, table)
+    return table
+
+
+def require_usable(core: Core, table: Table) -> None:
+    """Raises: Refused: `table_unusable`: no extract can be made of the table."""
+    asset, name = table.asset, named_here(core, table.asset)
     contents = [made.body.content for _, made in table.records()]
     problems = {
         "no policy covers it, or it is in audit mode": not any(
@@ -170,7 +184,6 @@ def table_of(agent: Agent, asset: str) -> Table:
     }
     for problem in (said for said, holds in problems.items() if holds):
         raise Refused("table_unusable", f"{name} cannot be queried: {problem}")
-    return table
 
 
 def asset_names(agent: Agent) -> list[str]:

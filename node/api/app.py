@@ -28,6 +28,7 @@ from comity.node.api import (
     key_routes,
     launch_routes,
     operator_routes,
+    pool_routes,
     reader_routes,
     subject_routes,
 )
@@ -50,6 +51,7 @@ _OPERATIONS: Final = (
     *subject_routes.routes.listed,
     *evidence_routes.routes.listed,
     *key_routes.routes.listed,
+    *pool_routes.routes.listed,
     *key_routes.reader_routes.listed,
     *subject_routes.reader_routes.listed,
     *reader_routes.routes.listed,
@@ -57,6 +59,7 @@ _OPERATIONS: Final = (
     *code_routes.routes.listed,
     *operator_routes.routes.listed,
     *code_routes.operator_routes.listed,
+    *pool_routes.operator_routes.listed,
     *governance_routes.proposals.listed,
     *reader_routes.metrics_routes.listed,
 )

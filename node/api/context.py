@@ -36,6 +36,7 @@ from comity.node.home.home import Home
 from comity.node.home.workers import WorkerToken
 from comity.node.intents.runs.launches import RefusedRepeats
 from comity.node.intents.runs.observing import Observer
+from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.views import lineage as ancestry
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -82,6 +83,7 @@ class Surroundings:
         open_joined: opens coalitions that the home has joined while the node runs.
         runners: run the queries of agents.
         witnessing: has the log of the coalition cosigned.
+        site: answers the questions of pooled queries.
     """
 
     config: Config
@@ -97,6 +99,7 @@ class Surroundings:
     runners: Runners
     witnessing: Witnessing
     invitations: Invitations
+    site: Site
 
 
 @dataclass(frozen=True, slots=True)

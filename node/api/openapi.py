@@ -57,6 +57,7 @@ _TYPES: Final = tuple(
         "version_answers",
         "agent_forms",
         "audit_forms",
+        "pool_forms",
         "value_forms",
         "column_forms",
         "evidence_forms",

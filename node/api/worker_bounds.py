@@ -22,6 +22,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchForm
+from comity.node.client.pool_forms import QuestionForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id
@@ -33,6 +34,8 @@ from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_obser
 from comity.node.intents.runs.launches import step_form
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Credential
+from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.pooling.records import POOLED
 
 
 def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
@@ -50,9 +53,7 @@ def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
             for unit in (*asked.steps, *asked.later):
                 _require_step(core, worker, step_form(asked, unit))
         case StartForm() | DiscardForm() | ActuationForm():
-            for each in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
-                _require_intent(core, worker, id_in_form(each.intent, "intent"))
-                _require_assets(core, worker, (each.asset,))
+            _require_work(core, worker, asked)
         case ReadForm(intent=""):
             _require_assets(core, worker, (asked.asset,))
             _require_realm(worker, asked.realm or worker.realm)
@@ -61,6 +62,9 @@ def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
             _require_intent(core, worker, id_in_form(asked.intent, "intent"))
         case CheckForm() | PublishedForm() | ReleaseForm() | DeletionForm():
             _require_version(core, worker, id_in_form(asked.actuation, "actuation"))
+        case QuestionForm():
+            _require_assets(core, worker, (f"{POOLED}/{asked.table}/any",))
+            _require_realm(worker, PRODUCTION)
         case RefusalForm():
             _require_refusal(core, worker, asked)
         case EndedRunForm() | HeldRun():
@@ -77,6 +81,12 @@ def is_within(core: Core, worker: WorkerToken, asked: object) -> bool:
     except Refused:
         return False
     return True
+
+
+def _require_work(core: Core, worker: WorkerToken, asked: StartForm | DiscardForm | ActuationForm) -> None:
+    for form in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
+        _require_intent(core, worker, id_in_form(form.intent, "intent"))
+        _require_assets(core, worker, (form.asset,))
 
 
 def _require_step(core: Core, worker: WorkerToken, form: StepForm) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from comity.attestation.machines.pooling import is_withdrawn, offer_behind, question_behind
 from comity.attestation.machines.releasing import COPY_DECLINED, Lacking, answers, lacking, released
 from comity.node.clearance.request import Lack, Request, Unmet, Use
 from comity.node.client.forms import TermForm
@@ -14,11 +15,13 @@ from comity.node.core.core import Core
 from comity.node.core.vouching import owners_withdrawn
 from comity.node.facts.assets import governance_in
 from comity.node.facts.entitlements import credential_of
+from comity.node.facts.questions import why_not_taken
 from comity.node.facts.results import Made, sharing, why_outdated, why_replaced
 from comity.node.facts.unconfirmed import approvers_waiting
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
 from comity.node.messages.escaping import named
+from comity.protocol.pooling.records import is_answer
 
 
 def receiver_is_member(request: Request[Use]) -> Iterator[Unmet]:
@@ -82,6 +85,28 @@ def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[Unmet]:
             for owner in owners_withdrawn(core, made, request.receiver):
                 # The owner may be a member of another coalition only, so a partner is not told.
                 yield Unmet(crossing_ended(made.body, request.receiver, owner), None, made.body.asset)
+
+
+def answer_is_for_its_asker(request: Request[Use]) -> Iterator[Unmet]:
+    """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
+    for core, made in request.versions:
+        if not is_answer(made.body.asset):
+            continue
+        if reason := _why_not_for(core, made, request.receiver) or why_outdated(core, made, request.receiver):
+            yield Unmet(TermForm("copy_outdated", message=reason), None, made.body.asset)
+
+
+def _why_not_for(core: Core, answer: Made, receiver: str) -> str:
+    for holder, twin in with_twins(core, answer):
+        question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
+        if question is None or offer is None:
+            continue
+        if receiver != question.member:
+            return f"only {question.member} has asked for it"
+        if is_withdrawn(holder.holdings, offer):
+            return "its offer is withdrawn or replaced"
+        return why_not_taken(holder, question)
+    return "this node does not hold its question and its offer"
 
 
 # Results

@@ -4,12 +4,12 @@
 |---|---|
 | `read` | admits the bytes of an input |
 | `check` | admits an own version or gives its key, without a permit: to an asset check, or to compare it in a look |
-| `copy` | lets a store copy a version for a partner |
+| `copy` | lets a store copy a version for a partner, or sends an answer to its asker |
 | `own_key` | gives an own step the key of a sealed version |
 | `partner_key` | gives a partner's step such a key |
 | `values` | gives a step a pseudonym key or a list |
 | `look` | shows an officer the rows of a result |
-| `extract` | answers an agent's query with rows |
+| `extract` | answers an agent's query with rows, or gives a site's answer to the step that pools it |
 | `voucher` | vouches for a version that crosses into another coalition |
 | `rollback` | signs that an earlier version takes the place of an invalidated one |
 | `start` | lets work begin, and gives the key of a sealed output |
@@ -125,6 +125,7 @@ TABLE: Final = (
     }),
 
     # The receiver
+    Row(receivers.answer_is_for_its_asker, Remedy.NEW_VERSION, _NO_RESULT),
     Row(receivers.a_release_covers_it, Remedy.AGREEMENT, _NO_RECEIVER),
     Row(receivers.asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
     Row(receivers.owners_agree, Remedy.AGREEMENT, _NO_RECEIVER),

@@ -38,7 +38,7 @@ from comity.node.cli.rules import (
     transition,
     waive,
 )
-from comity.node.cli.running import adopt, dev, launch, preview
+from comity.node.cli.running import adopt, dev, launch, offer, pool, preview
 from comity.node.cli.running import exec as exec_command
 from comity.node.cli.terminal.commands import HELP_ALL, Commands
 
@@ -92,6 +92,8 @@ for module in (
     dev,
     exec_command,
     launch,
+    offer,
+    pool,
     audit,
     usage,
     verify,

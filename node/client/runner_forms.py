@@ -27,8 +27,11 @@ from comity.node.client.forms import (
 )
 from comity.node.client.look_forms import Look, LookPart
 from comity.node.client.memory_folder import memory_folder
+from comity.node.client.pool_forms import OfferForm
 from comity.protocol.errors import ComityError
 from comity.protocol.identifiers import sha256
+from comity.protocol.pooling.files import FiguresFile
+from comity.protocol.pooling.terms import Terms
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
 """Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""
@@ -125,7 +128,57 @@ class Describe(msgspec.Struct, frozen=True, tag=True):
     tables: list[Described]
 
 
-Job: TypeAlias = Parse | Run | Describe | Look
+class OfferedData(msgspec.Struct, frozen=True):
+    """The table behind an offer.
+
+    Attributes:
+        asset: the id under which rules see it. `table` has its versions, unless it is a file.
+        stamp: differs when the data do.
+        purpose: the only purpose of the offer's coalition; otherwise empty.
+        memory, key: the file with the rows behind earlier answers, and the key by which rows are hashed.
+    """
+
+    form: OfferForm
+    terms: Terms
+    asset: str
+    table: Opened | None
+    stamp: str
+    purpose: str
+    memory: str
+    key: bytes
+
+
+class CheckOffer(msgspec.Struct, frozen=True, tag=True):
+    """Compare an offered table with its terms."""
+
+    data: OfferedData
+    new_memory: bool = False
+
+
+class MakeAnswer(msgspec.Struct, frozen=True, tag=True):
+    """Make a generation of the asset that answers a question. With `let_go`, earlier answers hold nothing back."""
+
+    data: OfferedData
+    question: str
+    offer: str
+    sql: str
+    purpose: str
+    asset: str
+    generation: int
+    least_group: int
+    needs_approval: bool
+    let_go: bool
+
+
+class Remember(msgspec.Struct, frozen=True, tag=True):
+    """Compare an answer with those that have left since it was made, and remember it. It is about to leave."""
+
+    data: OfferedData
+    digest: str
+    lacks_memory: bool
+
+
+Job: TypeAlias = Parse | Run | Describe | Look | CheckOffer | MakeAnswer | Remember
 
 
 class Done(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -137,6 +190,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
         context, walls: the measurement of the runner, and what confines its sandbox.
         worn: whether the sandbox is to be replaced, because it is near a limit. From a runner: it has not done the job,
             because its project is outdated, and a new runner has to do it.
+        misfits, withheld, persons, lacks_memory, file: about an offered table, and its answer.
     """
 
     code: str = ""
@@ -155,6 +209,11 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     rows_made: int = 0
     parts: list[LookPart] = []
+    misfits: list[str] = []
+    withheld: list[tuple[str, str, str]] = []
+    persons: int = 0
+    lacks_memory: bool = False
+    file: FiguresFile | None = None
 
 
 class ProgramEndedError(ComityError):

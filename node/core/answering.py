@@ -27,6 +27,7 @@ from comity.protocol.execution import Actuation, Ask
 from comity.protocol.extracts import Statement
 from comity.protocol.frames import (
     Answer,
+    AskAnswerFrame,
     AskChallengeFrame,
     AskFrame,
     AskKeysFrame,
@@ -70,8 +71,10 @@ def answer_peer(
     admitted: bool = False,
     only_feed: bool = False,
     only_epochs: bool = False,
-) -> bytes | Brought:
+) -> bytes | Brought | AskAnswerFrame:
     """Answer one request of a peer, or return the records that have to be admitted first.
+
+    A request for the answer to a question is returned, because a runner has to work on it.
 
     Args:
         admitted: whether the records in the request were already offered to the core.
@@ -93,10 +96,10 @@ def answer_peer(
         said = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
     except Refused as exc:
         said = DeclineFrame(code=exc.code)
-    return said if isinstance(said, Brought) else encode_frame(said)
+    return said if isinstance(said, Brought | AskAnswerFrame) else encode_frame(said)
 
 
-def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answer | Brought:
+def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answer | Brought | AskAnswerFrame:
     match request:
         case AskFrame():
             return _vote(core, request, peer, admitted=admitted)
@@ -104,10 +107,10 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             # Epochs travel in pages, where their order is known.
             found = (each for each in core.store.get(request.ids) if each.header.kind != "epoch")
             return RecordsFrame(records=_within_frame(core, found))
-        case FeedFrame(lost=Lost() as lost):
-            return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
         case FeedFrame():
-            return _page(core, request)
+            return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
+        case AskAnswerFrame():
+            return request if admitted else Brought(request.records, None)
         case HeadFrame():
             head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
             return RecordsFrame(records=_within_frame(core, head))
@@ -126,6 +129,10 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
         case AskStatementFrame():
             statement = statement_for_peer(core, request.intent)
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
+
+
+def _regained(core: Core, peer: str, lost: Lost) -> RecordsFrame:
+    return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
 
 
 def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:

@@ -36,6 +36,8 @@ from comity.node.core.pulling import admit_few, close_page, end_round, feed_requ
 from comity.node.core.worker import LANE
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.frames import (
+    AnswerFrame,
+    AskAnswerFrame,
     FeedFrame,
     FetchFrame,
     HeadFrame,
@@ -102,6 +104,8 @@ class Service:
         self.on_news: Callable[[News], None] | None = None
         self.greeting: Callable[[PeerName], Awaitable[None]] | None = None
         """Called when a node has connected, before its records are read."""
+        self.replying: Callable[[str, AskAnswerFrame], Awaitable[AnswerFrame]] | None = None
+        """Replies to a member that asks for the answer to its question."""
         self.read_to_end: dict[str, int] = {}
         """By member: the time when the records of one of its nodes were last read to the end, by this node's clock."""
         self.ended: Mapping[PeerName, int] = {}
@@ -126,10 +130,15 @@ class Service:
             answer = await self.call(lambda: answer_peer(self._core, payload, peer, **only))
             if isinstance(answer, Brought):
                 answer = await self._answer_after(answer, payload, peer)
-            return answer
         finally:
             LANE.reset(lane)
             turn.release()
+        if isinstance(answer, bytes):
+            return answer
+        # A site needs time for its answer. The asker's other requests, such as for votes, go on meanwhile.
+        return encode_frame(
+            await self.replying(member_of(peer), answer) if self.replying else AnswerFrame("working")
+        )
 
     # What programs beside the node call
 
@@ -441,7 +450,7 @@ class Service:
             log.debug("peer_silent", peer=name, reason=str(exc.reason))
             return None
 
-    async def _answer_after(self, brought: Brought, payload: bytes, peer: PeerName) -> bytes:
+    async def _answer_after(self, brought: Brought, payload: bytes, peer: PeerName) -> bytes | AskAnswerFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
             await self._admit(peer, brought.records)
@@ -450,7 +459,7 @@ class Service:
         if brought.answer is not None:
             return brought.answer
         answer = await self.call(lambda: answer_peer(self._core, payload, peer, admitted=True))
-        return answer if isinstance(answer, bytes) else encode_frame(ProblemFrame(code="no_answer"))
+        return encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, Brought) else answer
 
     async def _admit(self, name: PeerName, records: Sequence[bytes]) -> None:
         """Admit records a few at a time, so that an ask that arrives meanwhile does not wait for all of them.

@@ -13,6 +13,7 @@ from itertools import chain, islice
 from typing import Final, TypeAlias
 
 from comity.attestation.machines.aftermath import is_wrong, taken_back, versions_before
+from comity.attestation.machines.pooling import approvals_under, offer_behind
 from comity.attestation.machines.releasing import (
     COPY_DECLINED,
     Lacking,
@@ -33,6 +34,7 @@ from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation, Ask, Observation, Permit
 from comity.protocol.governance import OwnerPolicy, Policy
+from comity.protocol.pooling.records import Offer, is_answer
 from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
 
@@ -43,13 +45,18 @@ Made: TypeAlias = VerifiedRecord[Actuation]
 
 
 def own_slots(core: Core) -> Iterator[Head]:
-    """The partitions of own assets of a class for which a policy has ever asked for the approval of each version."""
+    """The partitions of own assets for which a policy or an offer has ever asked for the approval of each version."""
     own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.every(Policy)
     classes = {r.data_class for each in policies for r in each.body.releases if r.each_version}
-    for domain in own.namespaces if own is not None and classes else ():
+    offers = (offer for offer in core.holdings.every(Offer) if offer.member == core.identity.member)
+    has_answers = any(approvals_under(core.holdings, offer) for offer in offers)
+    for domain in own.namespaces if own is not None and (classes or has_answers) else ():
         for heads in heads_by_asset(core.store, filed_as(domain, usual_realm(core)), core.coalition):
             made = core.holdings.get(heads[-1].actuation, Actuation)
             if made is None or made.header.governance is None:
+                continue
+            if approvals_under(core.holdings, offer_behind(core.holdings, made)):
+                yield from heads
                 continue
             had = made.header.governance.data_classes
             has = (rule.data_class for each in core.policies if (rule := each.rule_for(made.body.asset)))
@@ -138,13 +145,14 @@ def approvals_of(core: Core, made: Made, to: str) -> list[VerifiedRecord[Observa
 def why_outdated(core: Core, made: Made, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
     records, lists_seen = with_twins(core, made), set[str]()
+    of_extract = {name for record in records for name in _lists_of_extract(*record)}
     for holder, twin in records:
-        if reason := _changed(holder, twin) or _list_changed(holder, twin, lists_seen):
+        if reason := _changed(holder, twin) or _list_changed(holder, twin, lists_seen, of_extract):
             return reason
         if any(lacks.withheld for lacks in lacking_for(holder, twin, to).values()):
             return "no release gives it to everybody who would get it"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
-    for name in sorted({name for _, twin in records for name in _lists(twin)} - lists_seen):
+    for name in sorted({name for _, twin in records for name in _lists(twin) | of_extract} - lists_seen):
         permit = core.holdings.get(made.body.permit, Permit)
         newest = _newest(core, asset_id(core, name), made.header.realm)
         if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
@@ -196,13 +204,13 @@ def _changed(core: Core, made: Made) -> str:
     return ""
 
 
-def _list_changed(core: Core, made: Made, found: set[str]) -> str:
+def _list_changed(core: Core, made: Made, found: set[str], of_extract: set[str]) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
         found: gets the lists that the records name as inputs.
     """
-    todo, seen = [(made, _lists(made))], set[bytes]()
+    todo, seen = [(made, _lists(made) | of_extract)], set[bytes]()
     while todo:
         reader, names = todo.pop()
         inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
@@ -223,6 +231,15 @@ def _list_changed(core: Core, made: Made, found: set[str]) -> str:
 def _lists(made: Made) -> set[str]:
     restrictions = made.header.governance.restrictions if made.header.governance is not None else ()
     return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
+
+
+def _lists_of_extract(core: Core, made: Made) -> set[str]:
+    """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
+    permit = core.holdings.get(made.body.permit, Permit) if is_answer(made.body.asset) else None
+    terms = (
+        term for claim in (permit.body.claims if permit is not None else ()) for term in claim.obligations
+    )
+    return {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
 
 
 def _newest(core: Core, asset: str, realm: str) -> list[tuple[Core, Made]]:

@@ -14,6 +14,7 @@ from comity.node.facts.assets import ADOPTION
 from comity.node.facts.sealing import inputs_permitted, seals
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Intent, Permit
+from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.verified import VerifiedRecord
 
 Permitted = tuple[Core, VerifiedRecord[Intent], VerifiedRecord[Permit]]
@@ -21,7 +22,12 @@ Permitted = tuple[Core, VerifiedRecord[Intent], VerifiedRecord[Permit]]
 
 
 def salted_outputs(step: Sequence[Permitted]) -> set[str]:
-    """The outputs that a store salts if it can: also those of a checked class that no member may get today."""
+    """The outputs that a store salts if it can: also those of a checked class that no member may get today.
+
+    All outputs of pooled queries are salted: a few counts are easy to guess.
+    """
+    if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
+        return {output.group.asset for _, output in _outputs(step)}
     return {
         output.group.asset
         for core, output in _outputs(step)

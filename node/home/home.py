@@ -100,6 +100,8 @@ class Home:
     """Everything that agents have asked."""
     extracts = Inside("extracts")
     """The extracts that agents are querying."""
+    pooling = Inside("pooling")
+    """The offers, the answers and the pooled figures, and the memory of earlier answers."""
     data_secret = Inside("keys/data.secret")
     """The secret from which the key of each index of subjects is derived. The first index makes it."""
     devices = Inside("keys/devices.json")

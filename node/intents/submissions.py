@@ -7,18 +7,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from comity.attestation.machines.releasing import may_let_go
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in
 from comity.node.facts.held_runs import held_runs
 from comity.node.facts.run_signing import is_signed, why_refused
 from comity.node.facts.unconfirmed import require_confirmed_author
 from comity.node.intents.runs.holding import remember_ticket
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import LaunchTicket
+from comity.protocol.execution import Actuation, LaunchTicket
 from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
+from comity.protocol.pooling.records import LET_GO
 from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
@@ -38,7 +41,11 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
     try:
         record = decode_record(data)
         require_confirmed_author(core, record)
-        is_look = record.header.outcome == "observed" and getattr(decode_body(record), "claim", "") == LOOKED
+        claim = (
+            getattr(decode_body(record), "claim", "")
+            if record.header.outcome in ("observed", "approved")
+            else ""
+        )
     except DecodeError as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
     kind = record.header.kind
@@ -47,7 +54,9 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
         raise Refused(
             "kind_not_taken", f"records of kind {kind} cannot be submitted here; possible are {taken}", 422
         )
-    if is_look:
+    if claim == LET_GO:
+        _require_officer(core, record)
+    if claim == LOOKED:
         raise Refused(
             "look_refused", "a look is recorded only when rows are shown: use `comity release show`", 409
         )
@@ -74,6 +83,17 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
         )
     take_ticket(core, record)
     return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(told)}
+
+
+def _require_officer(core: Core, record: SignedRecord) -> None:
+    for answer in core.holdings.get_all(record.header.subject, Actuation):
+        if not may_let_go(
+            core.holdings, governance_in(core), record.header.authority, answer, core.clock.now()
+        ):
+            text = (
+                f"only a person of {answer.member} who may approve {answer.body.asset} can let its figures go"
+            )
+            raise Refused("record_refused", text, 422)
 
 
 def audience(core: Core, record: SignedRecord) -> tuple[str, ...]:

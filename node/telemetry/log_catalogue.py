@@ -457,6 +457,20 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "next call restarts it.",
         ),
     ),
+    "Pooled queries": (
+        LogEvent(
+            "question_unanswered",
+            "warning",
+            "question state",
+            "This site has made no answer to a question. `comity offer --show QUESTION` says why.",
+        ),
+        LogEvent(
+            "offer_misfit",
+            "warning",
+            "table",
+            "An offered table cannot be read, or does not fit its terms any more. `comity offer` says why.",
+        ),
+    ),
     "Web page, webhook and OpenLineage": (
         LogEvent("page_entered", "info", "role", "A browser signed in to the web page with a link."),
         LogEvent(

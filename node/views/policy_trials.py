@@ -75,7 +75,11 @@ def drafted(core: Core, draft: DraftForm) -> Governance:
     for text in draft.policies:
         data, policy = _body(text, Policy)
         try:
-            bundles.append(CompiledPolicy(sha256(data), policy, compile_rules(policy.rules), current.edition))
+            bundles.append(
+                CompiledPolicy(
+                    sha256(data), policy, compile_rules(policy.rules), current.edition, core.coalition
+                )
+            )
         except DecodeError as exc:
             raise Refused("form_invalid", str(exc), 422) from exc
     if not bundles:

@@ -14,14 +14,14 @@ POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
 GROUPS_MAX: Final = 10_000
 ANSWER_BYTES_MAX: Final = 1_048_576
 PADDED_SIZE: Final = ANSWER_BYTES_MAX
-"""The size in the records of answers, of their extracts and of pooled figures. The true size would tell of the groups."""
+"""The size in the records of answers, their extracts and pooled figures. The true size would show the groups."""
 
 Number: TypeAlias = Annotated[
     str, msgspec.Meta(pattern=r"^-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,3})?\Z")
 ]
 Whole: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,17}\Z")]
 Cause: TypeAlias = Literal["", "threshold", "earlier", "memory"]
-"""Why a figure is not exact: too few persons or dominant ones; an earlier answer; the lost memory of earlier answers."""
+"""Why a figure is not exact: too few persons or dominant ones; an earlier answer; a lost memory."""
 
 
 class QuestionError(ComityError):
@@ -56,7 +56,7 @@ class Figure(Part, frozen=True):
 
 
 class Plan(Part, frozen=True):
-    """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL like a group."""
+    """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL."""
 
     table: str
     columns: tuple[str, ...]

@@ -1,11 +1,12 @@
 """Offers and questions, and the names by which the records of steps refer to them.
 
-The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. The job of an
-answer's intent is the id of the offer.
+The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. The job of
+an answer's intent is the id of the offer.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final
 
 import msgspec
@@ -24,7 +25,8 @@ QUESTION_S_MAX: Final = 14 * 86_400
 QUESTION_CHARS_MAX: Final = 20_000
 """SQL with a list of two thousand codes. Every member keeps each question for ever."""
 LET_GO: Final = "figures_let_go"
-"""The claim by which an officer lets the figures go that earlier answers hold back (`approved`). Its subject is the answer."""
+"""The claim about an answer by which an officer lets the figures go that earlier answers hold back (`approved`)."""
+_ASSET: Final = re.compile(rf"[^/]+/({ANSWERS}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")
 
 
 class Offer(Form, frozen=True):
@@ -67,10 +69,25 @@ def terms_digest(terms: Terms) -> bytes:
     return sha256(encode(terms))
 
 
-def answer_asset(site: str, table: str, question: bytes) -> str:
-    """The id of a site's answer. Each question has assets of its own, so one answer never outdates another."""
-    return f"{site}/{ANSWERS}/{table}/{question.hex()[:32]}"
+def asset_of(member: str, kind: str, table: str, coalition: bytes, question: bytes) -> str:
+    """The id of a member's `ANSWERS` or `POOLED` figures for one question. So one answer never outdates another."""
+    return f"{member}/{kind}/{table}/{coalition.hex()[:16]}-{question.hex()[:16]}"
 
 
-def pooled_asset(asker: str, table: str, question: bytes) -> str:
-    return f"{asker}/{POOLED}/{table}/{question.hex()[:32]}"
+def is_answer(asset: str) -> bool:
+    parts = _ASSET.fullmatch(asset)
+    return parts is not None and parts[1] == ANSWERS
+
+
+def is_of_another(asset: str, coalition: bytes) -> bool:
+    """Whether an asset belongs to a question of another coalition."""
+    parts = _ASSET.fullmatch(asset)
+    return parts is not None and not coalition.hex().startswith(parts[2])
+
+
+def is_for_questions(pattern: str) -> bool:
+    return pattern.split("/")[1:2] in ([ANSWERS], [POOLED])
+
+
+def offer_named(job: str) -> bytes | None:
+    return bytes.fromhex(job) if re.fullmatch("[0-9a-f]{64}", job) else None

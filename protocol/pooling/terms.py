@@ -39,8 +39,8 @@ class Column(Form, frozen=True):
     """A column that questions may use. They group and filter by a `key`, and sum a `measure`.
 
     `places` are the digits after the point of a decimal. `values` are all values of a key, as SQL casts them to text;
-    without any, it may have every value. `edges` ascend, and divide a measure into bins for medians: bin 0 lies below the
-    first edge, and each edge begins the next bin.
+    without any, it may have every value. `edges` ascend, and divide a measure into bins for medians: bin 0 lies
+    below the first edge, and each edge begins the next bin.
     """
 
     name: Name

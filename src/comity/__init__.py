@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         WriteRefused,
     )
     from comity.steps.engines.table import Query, Table
+    from comity.steps.pooling.asking import pool
     from comity.steps.python_api.assets import Asset
     from comity.steps.python_api.step import Step, Version, step
     from comity.steps.storage.duckdb.store import DuckDB
@@ -47,6 +48,7 @@ __all__ = [
     "Version",
     "WriteRefused",
     "WrittenFile",
+    "pool",
     "step",
 ]
 
@@ -55,6 +57,7 @@ _MODULES = {
     "ConfigError": "protocol.errors",
     "DuckDB": "steps.storage.duckdb.store",
     "Files": "steps.storage.files.store",
+    "pool": "steps.pooling.asking",
     "WrittenFile": "steps.storage.port",
     **dict.fromkeys(("Query", "Table"), "steps.engines.table"),
     **dict.fromkeys(("Step", "Version", "step"), "steps.python_api.step"),

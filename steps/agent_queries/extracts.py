@@ -97,14 +97,14 @@ def fill(
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
         types = ColumnTypes(output.permitted)
         values: Iterator[object] = (
-            types.taken(_read(extract, course, table, each, sources)) for each in table.partitions
+            types.taken(read_partition(extract, course, table, each, sources)) for each in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
             # Groups of rows reach across partitions.
-            values = iter([_joined(values)])
+            values = iter([joined(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
-            kept = _restricted(value, output.permitted, [*table.met, *table.met_groups])
+            kept = permitted_part(value, output.permitted, [*table.met, *table.met_groups])
             with Path(files[-1]).open("xb") as file:
                 write_parquet(types.written(kept), file)
         types.finish(files)
@@ -125,7 +125,7 @@ def compared(extract: Extract, assets: Iterable[str]) -> str:
     return extract_values.compared(extract.served[asset] for asset in set(assets))
 
 
-def _read(
+def read_partition(
     extract: Extract, course: Course, table: Opened, partition: str, sources: Sequence[Source]
 ) -> object:
     asked: list[ReadForm] = []
@@ -157,7 +157,7 @@ def _read(
     raise UnreadError(assets_as_written(table.asset), said)
 
 
-def _joined(values: Iterator[object]) -> object:
+def joined(values: Iterator[object]) -> object:
     tables = [each.whole() if isinstance(each, ParquetTable) else arrow_table(each) for each in values]
     try:
         return in_one(tables)
@@ -167,7 +167,7 @@ def _joined(values: Iterator[object]) -> object:
         ) from None
 
 
-def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
+def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
     """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column.
 
     The persons of a version are counted again only if the extract could lose rows. Their ids may be gone.

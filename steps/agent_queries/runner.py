@@ -44,7 +44,7 @@ from comity.node.client.runner_forms import (
     in_memory,
 )
 from comity.node.client.subject_client import permit_values
-from comity.protocol.errors import ComityError
+from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.described import types_of
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
@@ -152,9 +152,7 @@ class Runner:
             return Done(worn=True)
         was_loaded = any(each.is_loaded for each in self._projects)
         try:
-            if isinstance(job, Parse):
-                return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
-            return self._described(job) if isinstance(job, Describe) else self._run(job)
+            return self._work(job)
         except _Cancelled:
             return Done("runner_failed", "the call was cancelled")
         except UnreadError as exc:
@@ -169,6 +167,17 @@ class Runner:
             return Done(exc.code, exc.message)
         except (ComityError, OSError) as exc:
             return Done("runner_failed", "the extract or the result cannot be written", private=str(exc))
+
+    def _work(self, job: Job) -> Done:
+        match job:
+            case Parse():
+                return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
+            case Describe():
+                return self._described(job)
+            case Run():
+                return self._run(job)
+            case _:
+                raise LocalProtocolError(f"this runner does no {type(job).__name__}")
 
     def _described(self, job: Describe) -> Done:
         ends, found = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
@@ -276,9 +285,9 @@ class Runner:
         return extract
 
     @contextmanager
-    def _sources(self) -> Generator[list[Source]]:
+    def _sources(self, first: str = "") -> Generator[list[Source]]:
         """The places with data, as they are now. Projects come last, because they take seconds to load."""
-        paths = [each for each in (self._settings.results, *self._settings.data) if each]
+        paths = [each for each in (first, self._settings.results, *self._settings.data) if each]
         found = [*sources_at([each for each in paths if not each.endswith(".py")]), *self._projects]
         places: list[Source] = []
         places += [_Place(each, places) for each in found]
@@ -289,12 +298,12 @@ class Runner:
                 project.release()
 
 
-def main(settings: RunnerSettings) -> None:
+def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
     # The project gets neither the jobs nor the pipe for the answers.
     jobs, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    runner = Runner(settings)
+    runner = kind(settings)
     try:
         while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
             answers.write(msgspec.json.encode(runner.do(msgspec.json.decode(line, type=Job))) + b"\n")

@@ -26,7 +26,7 @@ from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.key_forms import Keys
 from comity.node.client.subject_client import permit_values, send_index
 from comity.node.client.value_forms import PermitValues, key_id
-from comity.protocol.extracts import ORCHESTRATOR
+from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepRefused, unanswered
@@ -120,8 +120,8 @@ def _values_of(
     Raises:
         NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
     """
-    is_agents = form.orchestrator == ORCHESTRATOR
-    is_needed = is_agents or any(
+    has_extract = form.orchestrator == ORCHESTRATOR or any(source_of(output.asset) for output in outputs)
+    is_needed = has_extract or any(
         term.code in (PSEUDONYM, COARSER, *LISTS) for each in outputs for term in each.obligations
     )
     if not is_needed and len(form.inputs) <= 1:

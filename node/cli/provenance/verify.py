@@ -37,7 +37,11 @@ app = new_app()
 )
 def verify(
     bundle: Annotated[
-        Path, argument("BUNDLE", "The bundle file, or the folder or zip file of `comity audit` or `usage`.")
+        Path,
+        argument(
+            "BUNDLE",
+            "A bundle, the proof of `comity pool`, or the folder or zip file of `comity audit` or `usage`.",
+        ),
     ],
     roots: Annotated[
         Path | None,
@@ -129,10 +133,16 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.node.home.owner_files import read_file
     from comity.protocol.bundle import decode_bundle
     from comity.protocol.execution import Actuation
+    from comity.protocol.pooling.files import PROOF_MAGIC
     from comity.protocol.records import decode_body
 
     found = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
+    if data.startswith(PROOF_MAGIC):
+        from comity.node.cli.provenance.verify_pooled import verify_pooled
+
+        verify_pooled(data, pinned, as_json=as_json)
+        return
     try:
         with work("reading the bundle", as_json=as_json) as shown:
             report = verify_bundle(data, pinned, ENGINES, shown.told)

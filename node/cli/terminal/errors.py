@@ -55,7 +55,10 @@ MEANINGS: Final = {
     ),
     DEFERRED: (
         "not decided yet",
-        "`comity exec` is deferred or has no quorum; the run of `comity launch --wait` has not ended in time.",
+        (
+            "`comity exec` is deferred or has no quorum; `comity pool` lacks an answer; the run of"
+            " `comity launch --wait` has not ended in time."
+        ),
     ),
     INTERRUPTED: ("interrupted", "Somebody pressed Ctrl-C."),
 }

@@ -20,6 +20,8 @@ GROUPS: Final = {
         "coalition": "Found, join, change and leave a coalition.",
         "page": "Print a link to the node's web page.",
         "exec": "Run any command as a governed step.",
+        "offer": "Offer a table for the pooled queries of partners.",
+        "pool": "Ask all sites one question, and pool their answers.",
     },
     "Run pipelines": {
         "adopt": "Bring existing data into lineage.",

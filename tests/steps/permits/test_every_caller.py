@@ -18,7 +18,7 @@ import pytest
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.column_classes import column_key, key_in_policy
 from comity.protocol.value_obligations import text_in_term
-from comity.steps.agent_queries.extracts import _restricted
+from comity.steps.agent_queries.extracts import permitted_part
 from comity.steps.dbt.held_models import BuiltRelation
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.checking import require_within, result_in
@@ -279,15 +279,15 @@ def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, t
 
 def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
     made, rows = pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}), permit("ward", by_persons())
-    assert _restricted(made, rows, [by_persons()]).num_rows == 2
+    assert permitted_part(made, rows, [by_persons()]).num_rows == 2
     for permitted, met in ((rows, [BY_WARD]), (permit("ward", by_persons(), FLAG), [by_persons()])):
         with pytest.raises(UnwritableError, match="counts the persons of each group by 'patient'"):
-            _restricted(made, permitted, met)
+            permitted_part(made, permitted, met)
 
 
 def test_an_extract_counts_by_the_columns_that_its_table_still_has() -> None:
-    assert _restricted(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
-    assert _restricted(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
+    assert permitted_part(pa.table(PAIRS), permit("", BY_BOTH), [BY_BOTH]).num_rows == 4
+    assert permitted_part(pa.table({"ward": [*"xxy"]}), permit("", BY_BOTH), [BY_BOTH]).num_rows == 2
 
 
 def test_a_class_hides_neither_in_a_field_nor_in_older_rows(tmp_path: Path) -> None:

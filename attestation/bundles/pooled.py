@@ -1,0 +1,141 @@
+"""Verifies the proof of a pooled query: the records, and then the figures, which are pooled again.
+
+Spec: docs/spec/pooling.md section 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from comity.attestation.bundles.offline import Report, verify_bundle
+from comity.attestation.bundles.roots import Roots
+from comity.protocol.bundle import decode_bundle
+from comity.protocol.editions import Edition
+from comity.protocol.errors import VerificationError
+from comity.protocol.execution import Actuation, Intent, Permit
+from comity.protocol.governance import Epoch, Policy
+from comity.protocol.pooling.figures import Answer
+from comity.protocol.pooling.files import FiguresFile, Proof
+from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
+from comity.protocol.pooling.records import (
+    ANSWERS,
+    POOLED,
+    Offer,
+    Question,
+    asset_of,
+    offer_named,
+    terms_digest,
+)
+from comity.protocol.pooling.terms import Terms
+from comity.protocol.records import B, DecodedRecord, decoded
+
+
+@dataclass(frozen=True, slots=True)
+class PooledReport:
+    """A verified proof. `version` is the id of the record of the `pooled` figures."""
+
+    records: Report
+    question: DecodedRecord[Question]
+    terms: Terms
+    version: bytes
+    pooled: Pooled
+
+
+def _require(holds: object, otherwise: str) -> None:
+    if not holds:
+        raise VerificationError("pooling_wrong", otherwise)
+
+
+class _Records:
+    """The records of a bundle that has verified."""
+
+    def __init__(self, data: bytes) -> None:
+        self.bundle = decode_bundle(data)
+        self._by_id = {record.id: record for record in (*self.bundle.epochs, *self.bundle.records)}
+        questions = self.targets(Question)
+        _require(len(questions) == 1, "a proof has one question")
+        self.question = questions[0]
+
+    def get(self, record_id: bytes | None, form: type[B]) -> DecodedRecord[B]:
+        record = decoded(self._by_id.get(record_id or b""), form)
+        if record is None:
+            raise VerificationError(
+                "pooling_wrong", f"the proof lacks a record of kind {form.__name__.lower()}"
+            )
+        return record
+
+    def targets(self, form: type[B]) -> list[DecodedRecord[B]]:
+        return list(filter(None, (decoded(self._by_id.get(target), form) for target in self.bundle.targets)))
+
+    def version(self, member: str, kind: str) -> tuple[DecodedRecord[Actuation], Intent]:
+        """A member's version for the question, and its intent."""
+        question = self.question
+        asset = asset_of(member, kind, question.body.table, self.bundle.coalition, question.id)
+        versions = [made for made in self.targets(Actuation) if made.body.asset == asset]
+        _require(len(versions) == 1, f"the proof does not have exactly one version of {asset}")
+        intent = self.get(versions[0].body.intent, Intent).body
+        _require(versions[0].header.outcome == "promoted", f"{asset} was discarded")
+        _require(intent.code.digest == question.id, f"{asset} was permitted for another question")
+        _require(intent.purpose == question.body.purpose, f"{asset} was permitted for another purpose")
+        return versions[0], intent
+
+    def terms_for(self, made: Actuation) -> Terms:
+        """The terms of the question, which were in force when a version was permitted."""
+        epoch = self.get(self.get(made.permit, Permit).body.epoch, Epoch).body
+        in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
+        tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
+        named = [terms for terms in tables if terms_digest(terms) == self.question.body.terms]
+        _require(named, f"the terms of the question were not in force for {made.asset}")
+        return named[0]
+
+
+def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
+    """Verify a proof under roots.
+
+    Raises:
+        DecodeError: the bundle or an answer is malformed.
+        VerificationError: as `verify_bundle`; `pooling_wrong`.
+    """
+    report = verify_bundle(proof.bundle, roots, engines)
+    records = _Records(proof.bundle)
+    question = records.question
+    made, intent = records.version(question.member, POOLED)
+    terms = records.terms_for(made.body)
+    _require(
+        intent.credential == question.body.credential, "the answers were pooled under another credential"
+    )
+    _require(
+        question.member in (terms.askers or (question.member,)), f"the terms do not let {question.member} ask"
+    )
+    _require({*proof.answers, *proof.missing} <= {*question.body.sites}, "it names a site that was not asked")
+    _require(proof.answers.keys().isdisjoint(proof.missing), "a site is missing, and has answered")
+    inputs = {records.version(site, ANSWERS)[0].id for site in proof.answers}
+    _require(inputs == set(made.body.inputs), "the pooled version was made from other answers")
+    answers = {site: _answer(records, site, file) for site, file in proof.answers.items()}
+    pooled = pool_answers(terms, answers, proof.missing)
+    again = FiguresFile(msgspec.json.encode(pooled), proof.salt)
+    _require(
+        again.digest == made.body.content.digest, "the answers give other figures than the asker has recorded"
+    )
+    return PooledReport(report, question, terms, made.id, pooled)
+
+
+def _answer(records: _Records, site: str, file: FiguresFile) -> Answer:
+    question = records.question
+    made, intent = records.version(site, ANSWERS)
+    offer = records.get(offer_named(intent.run.job), Offer)
+    _require(
+        (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
+    )
+    _require(question.member in (offer.body.askers or (question.member,)), f"{site} has offered it to others")
+    _require(not file.is_sealed, f"the answer of {site} is sealed")
+    _require(
+        file.digest == made.body.content.digest, f"the answer of {site} is not the one that it has signed"
+    )
+    answer = decode_answer_file(file.content)
+    least = max(records.terms_for(made.body).least_group, offer.body.least_group)
+    _require(answer.least_group >= least, f"the answer of {site} has a smaller least group than was agreed")
+    return answer

@@ -1,0 +1,150 @@
+"""The routes of pooled queries: for the asker's programs, and for the operator of a site."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+
+from comity.attestation.machines.pooling import offers_of, tables_in_force
+from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
+from comity.node.api.openapi import answer_named, list_named
+from comity.node.api.step_requests import defaults_of
+from comity.node.client.coalition_choice import COALITION, UNDECIDED
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.pool_forms import (
+    CollectForm,
+    OfferChange,
+    OfferForm,
+    OwnOffer,
+    PooledAnswer,
+    PooledForm,
+    QuestionEntry,
+    QuestionForm,
+)
+from comity.node.client.problems import Refused, first_of
+from comity.node.core.core import Core
+from comity.node.pooling import asking, showing
+
+routes = routes_for("bridge")
+operator_routes = routes_for("operator")
+
+
+async def _meant(at: RequestContext, request: Request) -> list[Core]:
+    """The coalition that a request names, or else all."""
+    if request.headers.get(COALITION):
+        return [(await at.meant(request)).core]
+    await at.surroundings.open_joined()
+    return await at.service.call(at.core.coalitions.present)
+
+
+async def _with_table(
+    at: RequestContext, request: Request, table: str, *, or_offer: bool = False
+) -> RequestContext:
+    """The same request, in the only coalition whose policy describes a table."""
+
+    def having(cores: list[Core]) -> Core:
+        holders = [core for core in cores if table in tables_in_force(core.holdings)]
+        if or_offer:
+            holders = [
+                core for core in cores if core.identity.member in offers_of(core.holdings, table)
+            ] or holders
+        if len(holders) > 1:
+            names = " and ".join(core.name for core in holders)
+            raise Refused(UNDECIDED, f"{names} each have a table {table}", 409, "choose one with --coalition")
+        if not holders:
+            known = sorted(name for core in cores for name in tables_in_force(core.holdings))
+            hint = (
+                f"there are: {first_of(known)}"
+                if known
+                else "the members add it to their policy as [[tables]]"
+            )
+            raise Refused("not_found", f"no policy in force describes a table {table!r:.80}", 404, hint)
+        return holders[0]
+
+    return at.of(await at.service.call(having, await _meant(at, request)))
+
+
+@routes.get("/offered-tables", list_named("OfferedTable"))
+async def offered_tables(at: At, request: Request) -> Response:
+    """The tables for pooled queries, with their terms and offers."""
+    cores = await _meant(at, request)
+    return await at.answer(lambda: [table for core in cores for table in showing.offered_tables(core)])
+
+
+@routes.post("/questions", answer_named("QuestionEntry"))
+async def ask(at: At, form: QuestionForm, request: Request) -> Response:
+    """Sign a question for the sites. Each site compiles the SQL itself."""
+    await at.admit(form)
+    core, config = (await _with_table(at, request, form.table)).core, at.surroundings.config
+    return await at.answer(
+        lambda: showing.question_entry(core, asking.ask(core, form, defaults_of(core, config)))
+    )
+
+
+@routes.post("/site-answers", answer_named("SiteAnswer"))
+async def collect(at: At, form: CollectForm) -> Response:
+    """Ask a site for its answer to a question."""
+    at = at.of(await at.service.call(at.core.coalitions.holder, id_of(form.question), at.core))
+    question = await at.service.call(asking.own_question, at.core, form.question)
+    await at.admit(QuestionForm(question.body.table, question.body.sql))
+    if form.intent:
+        await at.admit(id_of(form.intent))
+    return json_answer(await asking.collect(at.service, at.surroundings.site, question, form))
+
+
+@routes.post("/pooled", answer_named("PooledAnswer"))
+async def pooled(at: At, form: PooledForm) -> Response:
+    """Keep pooled figures, and get the records for their proof."""
+    await at.admit(ReleaseForm(form.version, ""))
+    core, made = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
+    if not form.with_bundle:
+        return json_answer(PooledAnswer())
+    await at.of(core).brought(made.id.hex(), None)
+    return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, made)))
+
+
+@operator_routes.post("/offers", answer_named("OwnOffer"))
+async def offer(at: At, form: OfferForm, request: Request) -> Response:
+    """Offer a table, if it fits the terms."""
+    at = await _with_table(at, request, form.table)
+    return json_answer(await at.surroundings.site.offer(at.service, form))
+
+
+@operator_routes.post("/offer-changes", answer_named("OwnOffer"))
+async def change_offer(at: At, form: OfferChange, request: Request) -> Response:
+    """Withdraw an offer, or accept the loss of its memory."""
+    at = await _with_table(at, request, form.table, or_offer=True)
+    return json_answer(await at.surroundings.site.change(at.service, form))
+
+
+@operator_routes.get("/offers", list_named("OwnOffer"))
+async def own_offers(at: At, request: Request) -> Response:
+    """The offers of this organization. The node compares each table with its terms again."""
+    site, entries = at.surroundings.site, list[OwnOffer]()
+    for core in await _meant(at, request):
+        for standing in await at.service.call(showing.standing_offers, core):
+            checked = await site.check(at.service.of(core), standing)
+            entries.append(await at.service.call(showing.own_offer, core, site.home, standing, checked))
+    return json_answer(entries)
+
+
+@operator_routes.get("/questions", list_named("QuestionEntry"))
+async def questions(
+    at: At, request: Request, limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 50, beginning: str = ""
+) -> Response:
+    """The newest questions of all members, with this organization's answers. `beginning` is that of their ids."""
+    site, entries = at.surroundings.site, list[QuestionEntry]()
+    for core in await _meant(at, request):
+        entries += await in_turns(
+            at.service, showing.question_entries(core, site.home, site.failures, limit, beginning)
+        )
+    return json_answer(sorted(entries, key=lambda entry: -entry.at)[:limit])
+
+
+@operator_routes.get("/figures/{version}", answer_named("FigureTable"))
+async def figures(at: At, version: RecordId) -> Response:
+    """The figures that this organization has pooled, or those of an own answer that has left."""
+    return await at.answer(showing.figures_of, at.core, at.surroundings.home, id_of(version))

@@ -1,0 +1,300 @@
+"""`comity offer`: a site offers a table for pooled queries, and sees what was asked and what has left."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.invocation import Verbatim
+from comity.node.cli.terminal.options import DaysOption, Here, argument, number, option
+from comity.node.cli.terminal.output import Console, show, show_lines, table
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, minute, short
+from comity.node.client.problems import Refused
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.node.client import NodeClient
+    from comity.node.client.pool_forms import OfferForm, OwnOffer, QuestionEntry
+
+SQL_SHOWN: Final = 80
+
+Columns = Annotated[
+    list[str] | None,
+    option("NAME=YOURS", "Your name for a column of the terms. May be repeated.", "--column"),
+]
+Values = Annotated[
+    list[str] | None,
+    option(
+        "NAME:YOURS=THEIRS",
+        "Map a value of a column, as in sex:F=female. Without THEIRS it is a missing value. May be repeated.",
+        "--value",
+    ),
+]
+Lacks = Annotated[
+    list[str] | None,
+    option("NAME", "A column of the terms that you do not offer. May be repeated.", "--without"),
+]
+LetGo = Annotated[
+    str, option("QUESTION", "As an officer: let the figures go that earlier answers hold back.", "--let-go")
+]
+
+app = new_app()
+
+
+class _MisfitsError(Refused):
+    of_lines = True
+
+
+@command(
+    app,
+    "offer",
+    "comity offer visits.csv --as visits",
+    "comity offer stays.parquet --as visits --column sex=gender --value sex:F=female --value sex:M=male",
+    "comity offer visits --as visits --least-group 10 --approval data-protection-officer",
+    "comity offer",
+    "comity offer --show QUESTION",
+    "comity offer --withdraw visits",
+)
+def offer(
+    at: Here,
+    source: Annotated[str, argument("SOURCE", "A CSV or Parquet file, or a governed asset.")] = "",
+    name: Annotated[
+        str, option("TABLE", "The table in the coalition's policy. Default: the source's name.", "--as")
+    ] = "",
+    column: Columns = None,
+    value: Values = None,
+    without: Lacks = None,
+    least_group: Annotated[int, number(0, 1_000_000, "A larger least group than the terms have.")] = 0,
+    approval: Annotated[
+        str, option("CLASS", "A person of this class approves each answer.", "--approval")
+    ] = "",
+    asker: Annotated[list[str] | None, option("MEMBER", "Answer only this member. May be repeated.")] = None,
+    per_day: Annotated[int, number(0, 1_000_000, "Answer fewer questions of a member each day.")] = 0,
+    days: DaysOption = 365,
+    limit: Annotated[int, number(1, 100_000, "The number of questions to list.", "--limit")] = 20,
+    question: Annotated[str, option("QUESTION", "Show a question with all that has left.", "--show")] = "",
+    withdraw: Annotated[str, option("TABLE", "Withdraw an offer. No further answer leaves.")] = "",
+    accept_loss: Annotated[
+        str, option("TABLE", "Go on without the lost memory of earlier answers, on record.")
+    ] = "",
+    let_go: LetGo = "",
+    key: Annotated[Path | None, option("FILE", "With --let-go: your own private key.", "--key")] = None,
+    credential: Annotated[str, option("CREDENTIAL", "With --let-go: your credential.", "--credential")] = "",
+) -> None:
+    """Offer a table for the pooled queries of your coalition. Without a source, list offers and questions.
+
+    The node compares the table with the terms, and says what does not fit. The rows stay with you: only counts and sums
+    about enough persons leave. A new offer replaces the one before, with all its options.
+
+    The node has to run, and needs the extras `tables` and `duckdb`.
+    """
+    from comity.node.client import NodeClient
+    from comity.node.client.pool_forms import OfferForm
+
+    if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
+        raise ConfigError("give only one of a source, --show, --withdraw, --accept-loss and --let-go")
+    if not source and any((name, column, value, without, least_group, approval, asker, per_day)):
+        raise ConfigError("these options belong to a new offer: name its file or asset, too")
+    client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
+    if source:
+        columns = dict(_parts("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
+        mapped = (columns, _values(value or []), without or [])
+        limits = (least_group, approval, asker or [], per_day, days)
+        _offer(at, client, OfferForm(name or Path(source).stem, *_file_and_asset(source), *mapped, *limits))
+    elif withdraw or accept_loss:
+        _change(at, client, withdraw, accept_loss)
+    elif question:
+        _show(at, client, _question(client, question))
+    elif let_go:
+        _let_go(at, _question(client, let_go), key, credential)
+    else:
+        _list(at, client, limit)
+
+
+def _parts(flag: str, form: str, pattern: str, text: str) -> tuple[str, str]:
+    parts = re.fullmatch(pattern, text, re.DOTALL)
+    if parts is None:
+        raise ConfigError(f"{flag} {text}: write {form}")
+    return parts[1], parts[2]
+
+
+def _values(texts: list[str]) -> dict[str, dict[str, str]]:
+    values: dict[str, dict[str, str]] = {}
+    for text in texts:
+        name, pair = _parts("--value", "NAME:YOURS=THEIRS, as in sex:F=female", "(.+?):(.*=.*)", text)
+        # The sign in a value such as >=65 divides nothing.
+        own, agreed = _parts("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
+        values.setdefault(name, {})[own] = agreed
+    return values
+
+
+def _file_and_asset(source: str) -> tuple[str, str]:
+    """The file of a governed asset is offered as that asset. Otherwise its rules would not apply."""
+    from comity.steps.storage.disk.asset_folder import actuation_beside
+
+    path = Path(source).absolute()
+    if not path.is_file():
+        return "", source
+    made = actuation_beside(path.resolve())
+    return (str(path), "") if made is None else (str(path.resolve()), made.asset)
+
+
+def _offer(at: Here, client: NodeClient, form: OfferForm) -> None:
+    from comity.node.client import NodeError, pool_client
+
+    with work("reading the table", as_json=at.as_json):
+        try:
+            offered = pool_client.offer(client, form)
+        except NodeError as exc:
+            raise (
+                _MisfitsError(exc.code, exc.message, hint=exc.hint) if exc.code == "offer_refused" else exc
+            ) from None
+    lines = _offer_lines(offered)
+    if not form.asset:
+        lines.append(
+            f"The node reads the file again when it changes. Your rules for the asset {form.table} apply to it."
+        )
+    show_lines(msgspec.to_builtins(offered), at.as_json, *lines, "`comity offer` lists the questions.")
+
+
+def _offer_lines(offered: OwnOffer) -> list[str]:
+    entry = offered.entry
+    lines = [
+        f"{offered.source} is offered as {offered.table} in {offered.coalition_name}, until {minute(entry.until)}."
+    ]
+    if offered.rows or not offered.problems:
+        lines.append(
+            f"  Questions see {counted(offered.rows, 'row')} of {counted(offered.persons, 'person')}."
+        )
+    lines.append(f"  A figure leaves only if {entry.least_group} persons or more are behind it.")
+    lines += [
+        f"  Each answer waits for an approval by a person of the class {name}." for name in entry.approvals
+    ]
+    lines += [f"  Only {', '.join(entry.askers)} may ask."] * bool(entry.askers)
+    lines += [f"  Questions about {', '.join(entry.lacks)} are declined."] * bool(entry.lacks)
+    return lines + [f"  Problem: {problem}" for problem in offered.problems]
+
+
+def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str) -> None:
+    from comity.node.client import pool_client
+    from comity.node.client.pool_forms import OfferChange
+
+    with work("asking the node", as_json=at.as_json):
+        change = OfferChange(withdraw, "withdraw") if withdraw else OfferChange(accept_loss, "accept_loss")
+        offered = pool_client.change_offer(client, change)
+    text = (
+        f"The offer of {withdraw} is withdrawn. No further answer leaves. Askers keep the figures that they have."
+        if withdraw
+        else f"The loss is on record. New answers about {accept_loss} are not compared with those from before."
+    )
+    show_lines(msgspec.to_builtins(offered), at.as_json, text, *offered.problems)
+
+
+def _list(at: Here, client: NodeClient, limit: int) -> None:
+    from comity.node.client import pool_client
+
+    with work("comparing the tables with their terms", as_json=at.as_json):
+        offers = pool_client.own_offers(client)
+    newest = pool_client.questions(client, limit + 1)
+    questions, is_cut = newest[:limit], len(newest) > limit
+
+    def say(out: Console) -> None:
+        lines = [line for offered in offers for line in _offer_lines(offered)]
+        out.print(
+            *lines or ["This organization offers no table. `comity pool --tables` shows the terms."], ""
+        )
+        rows = (
+            (
+                short(asked.question),
+                minute(asked.at),
+                asked.asker,
+                asked.state or "not asked",
+                _cut(asked.sql),
+            )
+            for asked in questions
+        )
+        table(out, ("QUESTION", "ASKED", "BY", "ANSWER", "SQL"), rows, "Nobody has asked a question.")
+        if is_cut:
+            out.print("There are earlier questions: raise --limit.")
+        if questions:
+            out.print("`comity offer --show QUESTION` shows what has left, or why nothing has.")
+
+    show(msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}), at.as_json, say)
+
+
+def _cut(sql: str) -> str:
+    line = " ".join(sql.split())
+    return line if len(line) <= SQL_SHOWN else f"{line[:SQL_SHOWN]}..."
+
+
+def _question(client: NodeClient, beginning: str) -> QuestionEntry:
+    from comity.node.client import pool_client
+
+    entries = pool_client.questions(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
+    if len(entries) != 1:
+        raise ConfigError(f"{beginning} is not the id of one question: `comity offer` lists them")
+    return entries[0]
+
+
+def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
+    from comity.node.client import NodeError, pool_client
+    from comity.protocol.pooling.figure_tables import FigureTable
+
+    left: dict[str, FigureTable | str] = {}
+    for version in asked.left:
+        try:
+            left[version] = pool_client.figures(client, version)
+        except NodeError as exc:
+            left[version] = exc.message
+
+    def say(out: Console) -> None:
+        out.print(f"{asked.asker} asked {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:")
+        out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
+        out.print(": ".join(filter(None, ("Your answer", asked.state or "not asked", asked.reason))))
+        for version, figures in left.items():
+            out.print("", f"Version {short(version)} has left:")
+            if isinstance(figures, str):
+                out.print(f"Its figures are not shown: {figures}")
+            else:
+                table(
+                    out,
+                    figures.headings,
+                    ([cell.text for cell in row] for row in figures.rows),
+                    "It has no group.",
+                )
+        if asked.withheld:
+            out.print("", "These figures stay here, or leave as a range. The list ends after 200:")
+            table(out, ("GROUP", "FIGURE", "BECAUSE"), asked.withheld, "")
+
+    show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
+
+
+def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str) -> None:
+    from dataclasses import replace
+
+    from comity.attestation.authority.authoring import NO_SALT
+    from comity.node.signing.hand import now
+    from comity.protocol.execution import Observation
+    from comity.protocol.pooling.records import LET_GO, QUESTION_S_MAX
+
+    if key is None or not credential:
+        raise ConfigError("--let-go needs the --key and the --credential of a person who may approve answers")
+    if not asked.answer:
+        raise ConfigError("this organization has no answer to that question")
+    hand = replace(at, coalition=asked.coalition).hand()
+    body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
+    record = hand.holder(key, hand.credential(credential)).write(
+        "observation", body, now(), subject=(bytes.fromhex(asked.answer),), outcome="approved"
+    )
+    hand.operator().submit_record(record.encoded())
+    show_lines(
+        {"record": record.id.hex(), "question": asked.question},
+        at.as_json,
+        f"On record. When {asked.asker} asks again, this answer is not compared with earlier answers.",
+        "Small and dominated groups still stay. If the table changes before, this leave ends.",
+    )

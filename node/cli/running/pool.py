@@ -1,0 +1,247 @@
+"""`comity pool`: one question to all sites, and one pooled answer."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+import typer
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import DEFERRED, STATUSES
+from comity.node.cli.terminal.invocation import Verbatim
+from comity.node.cli.terminal.options import (
+    ForceOption,
+    Here,
+    RunCredentialOption,
+    argument,
+    flag,
+    number,
+    option,
+    require_free,
+)
+from comity.node.cli.terminal.output import Console, print_json, show, table, tell
+from comity.node.cli.terminal.words import minute, short
+from comity.node.client.problems import Refused, first_of
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.node.client import NodeClient
+    from comity.node.client.pool_forms import OfferedTable, SiteAnswer
+    from comity.steps.pooling.asking import Outcome, Wish
+
+ROWS_SHOWN: Final = 200
+"""Rows that are printed if the result also goes to a file."""
+
+app = new_app()
+
+
+@command(
+    app,
+    "pool",
+    "comity pool --tables",
+    'comity pool "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) FROM visits GROUP BY ALL"',
+    'comity pool "SELECT sex, median(days) FROM visits GROUP BY sex" --out days.csv --proof days.proof',
+    statuses=f"{STATUSES[:-1]}; {DEFERRED} a site's answer or a quorum is missing.",
+)
+def pool(
+    at: Here,
+    sql: Annotated[str, argument("SQL", "One SELECT on one offered table.")] = "",
+    tables: Annotated[
+        bool, flag("--tables", "Show the tables, their columns, and the sites that offer them.")
+    ] = False,
+    explain: Annotated[bool, flag("--explain", "Show what each site would run. Nothing is sent.")] = False,
+    sites: Annotated[
+        list[str] | None, option("MEMBERS", "Ask only these sites, with commas between them. Default: all.")
+    ] = None,
+    partial: Annotated[
+        bool, flag("--partial", "Pool without the sites that give no answer. No figure is exact then.")
+    ] = False,
+    by_site: Annotated[bool, flag("--by-site", "Also show each site's own figures.")] = False,
+    out: Annotated[
+        Path | None, option("FILE", "Write the result to this CSV or Parquet file.", "--out")
+    ] = None,
+    proof: Annotated[
+        Path | None,
+        option("FILE", "Write the proof for `comity verify`. It holds each site's answer.", "--proof"),
+    ] = None,
+    asset: Annotated[
+        str,
+        option("NAME", "Also store the result as this governed asset, in COMITY_STORE or `data`.", "--asset"),
+    ] = "",
+    purpose: Annotated[str, option("NAME", "The purpose. Default: that of the node or the coalition.")] = "",
+    wait: Annotated[
+        int, number(0, 3_600, "Seconds to wait for sites that wait or are offline.", "--wait")
+    ] = 0,
+    credential: RunCredentialOption = "",
+    force: ForceOption = False,
+) -> None:
+    """Ask all sites that offer a table one question, and pool their answers.
+
+    Only counts and sums about enough persons leave a site. An incomplete count is a range. If a site's whole answer is
+    missing, the command names the site and shows no table. Run it again to collect what has arrived since.
+
+    Every member of the coalition can read the SQL. The command needs the extras `tables` and `duckdb`.
+    """
+    from comity.node.client import pool_client
+
+    client = _client(at)
+    if tables or not sql:
+        offered = pool_client.offered_tables(client)
+        show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
+        return
+    if out is not None and out.suffix.lower() not in (".csv", ".parquet"):
+        raise ConfigError(f"--out {out}: the name has to end with .csv or .parquet")
+    for file in filter(None, (out, proof)):
+        require_free(file, force=force)
+        if not os.access(file.parent, os.W_OK):
+            raise ConfigError(f"{file} cannot be written: its folder is missing or read-only")
+    from comity.steps.pooling import asking
+
+    chosen = [site.strip() for text in sites or () for site in text.split(",")]
+    if explain:
+        _explain(at, client, sql, chosen)
+        return
+    place = asking.table_for(asset, None)
+    _pool(
+        at,
+        client,
+        asking.Wish(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place),
+        out,
+        proof,
+    )
+
+
+def _client(at: Here) -> NodeClient:
+    from comity.node.client import NodeClient
+    from comity.node.client.connections import worker_access
+
+    access = worker_access() if at.home is None else None
+    client = NodeClient.of_worker(access) if access else NodeClient.of_home(at.hand().home.path)
+    return client.within(at.coalition)
+
+
+def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Path | None) -> None:
+    from comity.steps.course.errors import StepDeferred, StepError
+    from comity.steps.pooling import asking
+    from comity.steps.pooling.result_table import write_result
+
+    def told(site: str, answer: SiteAnswer) -> None:
+        if not at.as_json:
+            tell(asking.in_words(site, answer))
+
+    try:
+        outcome = asking.pooled(client, wish, told)
+    except StepDeferred as exc:
+        hint = "Run the command again later."
+        if "answered" in exc.details.values():
+            hint += " To do without these sites, add --partial, or choose the others with --sites."
+        if at.as_json:
+            code = next(iter(exc.codes), "not_permitted")
+            print_json({"error": {"code": code, "message": str(exc), "hint": hint}, "sites": exc.details})
+        tell(f"{exc}. {hint}")
+        raise typer.Exit(DEFERRED) from exc
+    except StepError as exc:
+        raise exc.node_error or Refused(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
+    lines = [f"Recorded as version {short(outcome.version)}. The sites are among its owners."]
+    if wish.table is not None:
+        lines.append(f"Stored as the asset {wish.table[0].name}.")
+    if out is not None:
+        write_result(outcome.result, out)
+        lines.append(f"Wrote {out}.")
+    if proof is not None and outcome.proof is not None:
+        asking.write_proof(outcome.proof, proof)
+        lines.append(f"Wrote {proof}. It holds each site's answer, so keep it as confidential as they are.")
+        lines.append(f"Check it with: comity verify {word(proof)} --roots {_roots(at, client, outcome)}")
+    show(_as_json(outcome), at.as_json, lambda console: _say(console, outcome, lines, is_cut=out is not None))
+
+
+def _roots(at: Here, client: NodeClient, outcome: Outcome) -> str:
+    from dataclasses import replace
+
+    return (
+        "ROOTS"
+        if client.is_worker
+        else word(replace(at, coalition=outcome.question.coalition).hand().home.roots)
+    )
+
+
+def _as_json(outcome: Outcome) -> dict[str, Any]:
+    return {
+        "question": outcome.question.question,
+        "version": outcome.version,
+        "sites": {site: answer.state for site, answer in outcome.sites.items()},
+        "columns": outcome.result.table.column_names,
+        # Decimals and dates become strings, and a number that is not finite becomes null.
+        "rows": msgspec.json.decode(msgspec.json.encode(outcome.result.table.to_pylist())),
+        "notes": list(outcome.result.notes),
+    }
+
+
+def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> None:
+    result = outcome.result
+    rows = result.texts[:ROWS_SHOWN] if is_cut else result.texts
+    table(out, result.headings, rows, "The result has no row.")
+    if len(rows) < len(result.texts):
+        out.print(f"and {len(result.texts) - len(rows):,} more rows")
+    out.print("", *result.notes, *lines)
+
+
+def _explain(at: Here, client: NodeClient, sql: str, chosen: list[str]) -> None:
+    from comity.steps.pooling.asking import compiled_for
+    from comity.steps.pooling.compiler import site_sql
+
+    compiled, offered = compiled_for(client, sql)
+    text, sites = site_sql(compiled.plan, compiled.terms), dict[str, str]()
+    for offer in offered.offers:
+        lacked = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
+        reason = offer.ended or (lacked and f"it does not offer {lacked}")
+        approval = f", after an approval by {' and '.join(offer.approvals)}" * bool(offer.approvals)
+        gives = f"gives figures about {offer.least_group} persons or more{approval}"
+        sites[offer.site] = f"would decline: {reason}" if reason else gives
+    sites = {site: sites.get(site, "does not offer the table") for site in chosen or sites}
+    lines = ["Each site would run:", *(Verbatim(f"  {line}") for line in text.splitlines()), ""]
+    lines += [f"{site} {words}." for site, words in sites.items()] or ["No site offers the table yet."]
+    value = {"sql": text, "plan": msgspec.to_builtins(compiled.plan), "sites": sites}
+    show(value, at.as_json, lambda out: out.print(*lines, "Nothing was sent."))
+
+
+def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
+    if not tables:
+        out.print("No policy in force describes a table for pooled queries: see docs/pool.md.")
+    for offered in tables:
+        terms = offered.terms
+        out.print(
+            f"{terms.name}, in {offered.coalition_name}. May ask: {', '.join(terms.askers) or 'all members'}."
+        )
+        columns = [(terms.person, "", "count(DISTINCT ...)", "")] if terms.person else []
+        for column in terms.columns:
+            uses = (
+                ["group, filter"] * column.key
+                + ["sum, mean, variance"] * column.measure
+                + ["median"] * bool(column.edges)
+            )
+            columns.append((column.name, column.type, ", ".join(uses), first_of(column.values)))
+        table(out, ("COLUMN", "TYPE", "USE", "VALUES"), columns, "")
+        out.print(*["Each row is one person."] * (terms.person is None), "")
+        offers = (
+            (
+                offer.site,
+                offer.least_group,
+                ", ".join(offer.approvals) or "none",
+                ", ".join(offer.lacks),
+                ", ".join(offer.askers),
+                offer.ended or minute(offer.until),
+            )
+            for offer in offered.offers
+        )
+        table(
+            out,
+            ("SITE", "LEAST GROUP", "APPROVAL", "LACKS", "ONLY FOR", "UNTIL"),
+            offers,
+            "No site offers it yet.",
+        )
+        out.print()

@@ -1,0 +1,153 @@
+"""The state of a site's answer to a question, the job that makes it, and its way out. Functions of the core.
+
+Spec: docs/spec/pooling.md section 4.
+"""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import dataclass
+from typing import Literal
+
+from comity.attestation.machines.pooling import Asked, Offered, approvals_under, question_behind
+from comity.attestation.machines.releasing import is_let_go
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.copies import copy_request, reason_of
+from comity.node.clearance.request import Remedy
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.runner_forms import MakeAnswer
+from comity.node.core.core import Core
+from comity.node.facts.agents import start_of_day
+from comity.node.facts.assets import governance_in
+from comity.node.facts.questions import own_asset, own_versions, questions, why_not_taken
+from comity.node.facts.results import Made, is_copied
+from comity.node.home import pool_files
+from comity.node.home.home import Home
+from comity.node.intents.work.copies import releasable_to
+from comity.node.pooling import offers
+from comity.protocol.frames import AnswerFrame
+from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """The state of an answer. `reason` is for the site's people. The asker learns it only if it `is_public`."""
+
+    state: Literal["unanswered", "waits", "declined", "ready", "left"]
+    reason: str = ""
+    is_public: bool = False
+    made: Made | None = None
+
+    def refusal(self) -> AnswerFrame:
+        """The reply to an asker that gets no answer."""
+        state: Literal["waits", "declined"] = "waits" if self.state == "waits" else "declined"
+        return AnswerFrame(state, self.reason[:255] if self.is_public else "")
+
+
+def standing_of(core: Core, home: Home, question: Asked) -> Standing:
+    """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
+    made = next(own_versions(core, question), None)
+    if reason := why_not_taken(core, question):
+        return Standing("declined", reason, is_public=True, made=made)
+    if made is None:
+        return Standing("unanswered")
+    answered = question_behind(core.holdings, made)
+    if answered is not None and answered.id != question.id:
+        return Standing("declined", "another question has the same short id", is_public=True)
+    kept = pool_files.figures_of(home, made.id)
+    unmet = list(unmet_by(copy_request(core, made, question.member)))
+    for condition in unmet:
+        if condition.cause.code in ("copy_declined", "copy_not_released"):
+            return Standing("declined", reason_of(condition), made=made)
+    for condition in unmet:
+        if condition.remedy is Remedy.NEW_VERSION:
+            return Standing("unanswered", reason_of(condition), made=made)
+    if kept is None or kept.file.digest != made.body.content.digest:
+        return Standing("unanswered", "the file of the answer is lost", made=made)
+    if unmet:
+        return Standing("waits", "; ".join(filter(None, (reason_of(unmet[0]), unmet[0].hint))), made=made)
+    return Standing("left" if is_copied(core, made, question.member) else "ready", made=made)
+
+
+def next_move(
+    core: Core, home: Home, question: Asked, pooled: bytes | None, *, conflicts: bool
+) -> Standing | MakeAnswer:
+    """The job for a new version of the answer if one is due, or else the state of the answer.
+
+    Args:
+        pooled: the version that the asker has pooled already.
+        conflicts: whether the newest version conflicts with an answer that has left since it was made.
+
+    Raises:
+        Refused: the offered data cannot be read.
+    """
+    standing, offer = standing_of(core, home, question), offers.own_offer(core, question.body.table)
+    if standing.state == "declined" or offer is None:
+        return standing
+    if (made := standing.made) is None:
+        return _over_limit(core, question, offer) or _job(core, home, question, offer, None)
+    job = _job(core, home, question, offer, made)
+    if standing.state == "unanswered":
+        return job
+    if conflicts or job.let_go:
+        return job
+    if not _has_data(home, made, job.data.stamp):
+        # New data replace no answer that a person judges, until it is pooled. Otherwise sites whose tables change
+        # each night could never have their answers approved at the same time.
+        is_judged = bool(copy_request(core, made, question.member).results)
+        if not is_judged or pooled == made.id:
+            return job
+    if standing.state == "waits":
+        # This puts the answer before the officer.
+        releasable_to(core, made.id, ReleaseForm(made.id.hex(), question.member, True, bool(made.body.seal)))
+    return standing
+
+
+def _has_data(home: Home, made: Made, stamp: str) -> bool:
+    kept = pool_files.figures_of(home, made.id)
+    return kept is not None and kept.stamp == stamp
+
+
+def _over_limit(core: Core, question: Asked, offer: Offered) -> Standing | None:
+    """The site counts by the time of its own records, because an asker can date a question back."""
+    today, limit = start_of_day(core), offer.body.questions_per_day
+    asked = questions(core, since=today - QUESTION_S_MAX, asker=question.member)
+    of_table = [earlier for earlier in asked if earlier.body.table == offer.body.table]
+    if len(of_table) <= limit:
+        return None
+    answers = filter(None, (next(own_versions(core, earlier), None) for earlier in of_table))
+    if sum(made.header.at >= today for made in answers) < limit:
+        return None
+    reason = f"its limit of questions for each day is {limit}: ask again after midnight UTC"
+    return Standing("waits", reason, is_public=True)
+
+
+def _job(core: Core, home: Home, question: Asked, offer: Offered, before: Made | None) -> MakeAnswer:
+    data, let_go = offers.data_behind(core, home, offer), False
+    if before is not None and _has_data(home, before, data.stamp):
+        let_go = is_let_go(core.holdings, governance_in(core), before, core.clock.now())
+    return MakeAnswer(
+        data=data,
+        question=question.id.hex(),
+        offer=offer.id.hex(),
+        sql=question.body.sql,
+        purpose=question.body.purpose,
+        asset=own_asset(core, question, ANSWERS),
+        generation=1 + (before.body.generation if before is not None else 0),
+        least_group=offer.body.least_group,
+        needs_approval=bool(approvals_under(core.holdings, offer)),
+        let_go=let_go,
+    )
+
+
+def handed_over(core: Core, home: Home, question: Asked, made: Made) -> AnswerFrame:
+    """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
+    kept = pool_files.figures_of(home, made.id)
+    if kept is None:
+        return AnswerFrame("waits")
+    leave = releasable_to(
+        core, made.id, ReleaseForm(made.id.hex(), question.member, True, kept.file.is_sealed)
+    )
+    if not leave.allowed:
+        return AnswerFrame("waits")
+    return AnswerFrame("answered", sidecar=base64.b64decode(leave.sidecar), file=kept.file)

@@ -1,0 +1,196 @@
+"""The asker's node: it signs a question, and fetches each site's answer for the step that pools them.
+
+The node keeps no answer of a partner. So each use of an answer is cleared by its site again.
+"""
+
+from __future__ import annotations
+
+import base64
+from functools import partial
+from typing import Final
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.pooling import (
+    Asked,
+    offer_behind,
+    offers_of,
+    question_behind,
+    tables_in_force,
+)
+from comity.node.clearance.clearing import clear
+from comity.node.clearance.request import Request, permits_of
+from comity.node.client.forms import StepForm
+from comity.node.client.pool_forms import CollectForm, PooledForm, QuestionForm, SiteAnswer
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import Core
+from comity.node.core.service import PULL_TIMEOUT_S, Service
+from comity.node.facts.answers import PERMITTED
+from comity.node.facts.questions import own_asset, own_versions, questions, why_not_asked
+from comity.node.facts.results import Made
+from comity.node.facts.versions import held_version, with_twins
+from comity.node.home import pool_files
+from comity.node.home.home import Home
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting.authorities import Defaults, credential_of
+from comity.node.intents.drafting.purposes import common_purpose, require_purpose
+from comity.node.intents.work.sidecars import admit_sidecar
+from comity.node.messages.escaping import visible
+from comity.node.messages.misfits import misfit
+from comity.node.pooling.site import Site
+from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
+from comity.protocol.execution import Actuation
+from comity.protocol.frames import AnswerFrame, AskAnswerFrame, decode_answer, encode_frame
+from comity.protocol.identifiers import member_of
+from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, Question, asset_of, terms_digest
+
+LEFT_S_MIN: Final = 600
+"""A question that ends sooner is asked anew."""
+_BEST_FIRST: Final = ("answered", "working", "declined", "waits")
+
+
+def _refused(message: str, hint: str = "") -> Refused:
+    return Refused("question_refused", message, 409, hint)
+
+
+def ask(core: Core, form: QuestionForm, defaults: Defaults) -> Asked:
+    """Sign a question, unless an equal one is open for these sites.
+
+    Raises:
+        Refused: `question_refused`, or the credential or the purpose is wrong.
+    """
+    offering, now = list(offers_of(core.holdings, form.table)), core.clock.now()
+    if not offering:
+        raise _refused(
+            f"no site offers {form.table} yet", f"a site runs: comity offer FILE --as {form.table}"
+        )
+    for site in set(form.sites).difference(offering):
+        raise _refused(f"{site} does not offer {form.table}; these sites do: {', '.join(offering)}")
+    credential = credential_of(core, StepForm("", "", "", "", "", [], credential=form.credential), defaults)
+    purpose, _ = common_purpose([core], form.purpose, defaults.purpose)
+    require_purpose(core, purpose, credential.body)
+    terms, sites = (
+        terms_digest(tables_in_force(core.holdings)[form.table]),
+        sorted(set(form.sites or offering)),
+    )
+    body = Question(
+        NO_SALT, form.table, terms, form.sql, purpose, credential.id, tuple(sites), now + QUESTION_S_MAX
+    )
+    earlier = questions(core, since=now + LEFT_S_MIN - QUESTION_S_MAX, asker=core.identity.member)
+    question = next((asked for asked in earlier if _serves(asked.body, body)), None)
+    try:
+        question = question or core.identity.author.write_verified(core.holdings.directory, body, now)
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("form_invalid", misfit(exc), 422) from exc
+    if reason := why_not_asked(core, question):
+        raise _refused(reason)
+    if core.observed().covers(own_asset(core, question, POOLED)):
+        raise _refused(f"{POOLED}/** is in audit mode, and answers are pooled only under a permit")
+    core.publish([question.record], durable=True)
+    return question
+
+
+def _serves(earlier: Question, new: Question) -> bool:
+    fields = ("terms", "sql", "purpose", "credential")
+    if any(getattr(earlier, name) != getattr(new, name) for name in fields):
+        return False
+    return set(new.sites) <= set(earlier.sites)
+
+
+def own_question(core: Core, question: str) -> Asked:
+    asked = core.holdings.get(id_in_form(question, "question"), Question)
+    if asked is None or asked.member != core.identity.member:
+        raise Refused("not_found", f"this organization has asked no question {question[:16]}", 404)
+    return asked
+
+
+async def collect(service: Service, site: Site, question: Asked, form: CollectForm) -> SiteAnswer:
+    """Ask a site for its answer. Only a permitted step that reads the answer gets its file."""
+    core, epoch = service.core, await service.call(lambda: service.core.holdings.epoch)
+    absent = sorted(epoch.members.keys() - service.connected() - {core.identity.member})
+    if form.site in absent:
+        return SiteAnswer("offline")
+    if len(epoch.members) - len(absent) < epoch.quorum:
+        reason = f"no quorum: {epoch.quorum} of {len(epoch.members)} members have to vote; offline: {', '.join(absent)}"
+        return SiteAnswer("waits", reason)
+    request = await service.call(_request, core, question, form)
+    if form.site == core.identity.member:
+        replies = [await site.reply(service, form.site, request)]
+    else:
+        # Only one node of a site has the table.
+        nodes = sorted(node for node in service.connected_nodes() if member_of(node) == form.site)
+        replies = [reply for node in nodes if (reply := await _reply_of(service, node, request))]
+    if not replies:
+        return SiteAnswer("offline")
+    reply = min(replies, key=lambda reply: _BEST_FIRST.index(reply.state))
+    if reply.state != "answered":
+        return SiteAnswer(reply.state, visible(reply.reason))
+    return await service.call(_taken, core, question, form, reply)
+
+
+async def _reply_of(service: Service, node: str, request: AskAnswerFrame) -> AnswerFrame | None:
+    try:
+        reply = decode_answer(await service.ask_peer(node, encode_frame(request), 3 * PULL_TIMEOUT_S) or b"")
+    except DecodeError:
+        return None
+    return reply if isinstance(reply, AnswerFrame) else None
+
+
+def _request(core: Core, question: Asked, form: CollectForm) -> AskAnswerFrame:
+    pooled = next(own_versions(core, question, POOLED), None)
+    read = core.holdings.get_all(pooled.body.inputs if pooled is not None else (), Actuation)
+    records = (*reversed(list(chain_of(question.body.credential, core.holdings))), question)
+    return AskAnswerFrame(
+        question.id,
+        tuple(record.record.encoded() for record in records),
+        pooled=next((made.id for made in read if made.member == form.site), None),
+        again=bool(form.intent),
+    )
+
+
+def _taken(core: Core, question: Asked, form: CollectForm, reply: AnswerFrame) -> SiteAnswer:
+    asset = asset_of(form.site, ANSWERS, question.body.table, core.coalition, question.id)
+    try:
+        made = core.holdings.get(admit_sidecar(core, base64.b64encode(reply.sidecar).decode()), Actuation)
+    except DecodeError:
+        made = None
+    if made is None or made.body.asset != asset:
+        return SiteAnswer("declined", "its answer came without its record")
+    if not form.intent:
+        return SiteAnswer("answered", asset=asset)
+    intent = id_in_form(form.intent, "intent")
+    if decisions.answer(core, intent).outcome not in PERMITTED:
+        raise Refused("not_permitted", "the intent has no permit")
+    permits = permits_of(core, intent)
+    if not any(made.id in held.intent.body.inputs() for held in permits):
+        return SiteAnswer("waits", "the permit names another version of its answer")
+    clear(Request("extract", core, [(core, made)], permits))
+    return SiteAnswer("answered", asset=asset, file=reply.file)
+
+
+def keep_pooled(core: Core, home: Home, form: PooledForm) -> tuple[Core, Made]:
+    """Keep the file of pooled figures. Returns their record in the question's coalition."""
+    version = id_in_form(form.version, "version")
+    core = core.coalitions.holder(version, core)
+    for holder, made in with_twins(core, held_version(core, version)):
+        question = question_behind(holder.holdings, made)
+        if question is None or made.body.asset != own_asset(holder, question, POOLED):
+            continue
+        if form.file is not None:
+            if (form.file.digest, form.file.is_sealed) != (made.body.content.digest, bool(made.body.seal)):
+                raise Refused("form_invalid", "file: it is not the one that the version names", 422)
+            pool_files.keep_figures(home, made.id, pool_files.Kept(form.file))
+        return holder, made
+    raise Refused("not_found", "this version has no figures that this organization has pooled", 404)
+
+
+def bundle_of(core: Core, pooled: Made) -> bytes:
+    """The records for the proof of pooled figures."""
+    answers = core.holdings.get_all(pooled.body.inputs, Actuation)
+    offers = map(partial(offer_behind, core.holdings), answers)
+    targets = filter(None, (pooled, question_behind(core.holdings, pooled), *answers, *offers))
+    try:
+        return export_bundle((record.id for record in targets), core.holdings).encoded()
+    except VerificationError as exc:
+        raise Refused("lineage_incomplete", str(exc), 409, "ask again when all sites are online") from exc

@@ -1,0 +1,201 @@
+"""A site's offers: their records, the data behind them, and the memory that each uses. Functions of the core."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.machines.pooling import Offered, is_withdrawn, offers_of, tables_in_force
+from comity.node.agents.tables import Table, newest_table, require_usable
+from comity.node.client.pool_forms import OfferForm
+from comity.node.client.problems import Refused, first_of
+from comity.node.client.runner_forms import OfferedData
+from comity.node.clock import DAY_S
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, governance_in
+from comity.node.home import data_keys, pool_files
+from comity.node.home.home import Home
+from comity.node.intents.drafting.purposes import purpose_of
+from comity.node.messages.misfits import misfit
+from comity.protocol.encoding import encode
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.governance import Revocation
+from comity.protocol.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
+from comity.protocol.pooling.records import Offer, terms_digest
+from comity.protocol.pooling.terms import Terms
+
+
+def refused(message: str, hint: str = "") -> Refused:
+    return Refused("offer_refused", message, 409, hint)
+
+
+def own_offer(core: Core, table: str) -> Offered | None:
+    return offers_of(core.holdings, table).get(core.identity.member)
+
+
+def spelled(form: OfferForm, terms: Terms) -> OfferForm:
+    """A form that names columns as the terms do. Raises: Refused: it names another column."""
+    names = {name.casefold(): name for name in terms.names}
+    for name in (*form.columns, *form.values, *form.lacks):
+        if name.casefold() not in names:
+            raise refused(f"the terms of {terms.name} have no column {name}, only {first_of(terms.names)}")
+    lacks = sorted({names[name.casefold()] for name in form.lacks})
+    if terms.person in lacks:
+        raise refused(f"no site can leave out {terms.person}: Comity counts the persons by it")
+    return replace(
+        form,
+        columns={names[name.casefold()]: own for name, own in form.columns.items()},
+        values={names[name.casefold()]: values for name, values in form.values.items()},
+        lacks=lacks,
+    )
+
+
+def drafted(core: Core, home: Home, form: OfferForm) -> tuple[Offer, bool]:
+    """The body of an offer, and whether its memory is new.
+
+    Raises:
+        Refused: the form is laxer than the terms, or names what the coalition lacks.
+    """
+    terms = tables_in_force(core.holdings)[form.table]
+    classes = [entry.name for entry in governance_in(core).taxonomy.classes]
+    if 0 < form.least_group < terms.least_group:
+        raise refused(f"the terms ask for groups of {terms.least_group}, and a site can only be stricter")
+    if form.questions_per_day > terms.questions_per_day:
+        raise refused(
+            f"the terms allow {terms.questions_per_day} questions a day, and a site can only be stricter"
+        )
+    if form.approval not in ("", *classes):
+        raise refused(f"{core.name} has no class of authority {form.approval}, only {first_of(classes)}")
+    for asker in set(form.askers) - core.holdings.epoch.members.keys():
+        raise refused(f"{asker} is not a member of {core.name}")
+    if form.days < 1:
+        raise refused("an offer holds for a day at least")
+    memory = _earlier_memory(core, home, form)
+    offer = Offer(
+        NO_SALT,
+        terms.name,
+        terms_digest(terms),
+        core.clock.now() + form.days * DAY_S,
+        form.least_group or terms.least_group,
+        form.questions_per_day or terms.questions_per_day,
+        memory or secrets.token_bytes(DIGEST_BYTES),
+        tuple(sorted(set(form.askers))),
+        form.approval or None,
+        tuple(form.lacks),
+    )
+    try:
+        return msgspec.convert(msgspec.structs.asdict(offer), Offer), memory is None
+    except msgspec.ValidationError as exc:
+        raise Refused("form_invalid", misfit(exc), 422) from exc
+
+
+def _earlier_memory(core: Core, home: Home, form: OfferForm) -> bytes | None:
+    """The memory of earlier offers of the same name or the same data, in any coalition. It outlasts a withdrawal."""
+    memories: set[bytes] = set()
+    for offer in (offer for holder in core.coalitions for offer in holder.holdings.every(Offer)):
+        if offer.member != core.identity.member:
+            continue
+        earlier = pool_files.form_of(home, offer.id)
+        has_same_data = earlier is not None and source_name(core, earlier) == source_name(core, form)
+        if has_same_data or offer.body.table == form.table:
+            memories.add(offer.body.memory)
+    if len(memories) > 1:
+        raise refused(
+            f"these data were offered under another name, and other data as {form.table}. New answers could not be"
+            " compared with the earlier answers of both",
+            "have the members describe a table with a new name",
+        )
+    return next(iter(memories), None)
+
+
+def source_name(core: Core, form: OfferForm) -> str:
+    return asset_id(core, form.asset) if form.asset else form.file
+
+
+def publish(core: Core, home: Home, form: OfferForm, body: Offer) -> Offered:
+    """Sign an offer in the place of the earlier ones."""
+    # An equal offer of the same second would be the record that is withdrawn here.
+    body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
+    offer = core.identity.author.write_verified(core.holdings.directory, body, core.clock.now())
+    pool_files.keep_form(home, offer.id, form)
+    core.publish([*_withdrawals(core, form.table, "replaced"), offer.record], durable=True)
+    return offer
+
+
+def withdraw(core: Core, table: str) -> None:
+    core.publish(_withdrawals(core, table, "withdrawn"), durable=True)
+
+
+def _withdrawals(core: Core, table: str, reason: str) -> list[SignedRecord]:
+    own = (offer for offer in core.holdings.every(Offer) if offer.member == core.identity.member)
+    standing = (offer for offer in own if not is_withdrawn(core.holdings, offer))
+    return [
+        core.identity.author.write(
+            "revocation", Revocation(NO_SALT, reason), core.clock.now(), subject=(offer.id,)
+        )
+        for offer in standing
+        if offer.body.table == table
+    ]
+
+
+def memory_of(core: Core, home: Home, offer: Offer) -> Path:
+    restored_at = max((restore.at for restore in core.restored.read()), default=0)
+    return pool_files.memory_path(home, offer.memory, restored_at)
+
+
+def data_behind(core: Core, home: Home, offer: Offered) -> OfferedData:
+    """As `data_of`, for an offer in force."""
+    form = pool_files.form_of(home, offer.id)
+    if form is None:
+        raise refused("this node does not know the table behind the offer", "offer the table again")
+    return data_of(core, home, form, offer.body)
+
+
+def data_of(core: Core, home: Home, form: OfferForm, offer: Offer) -> OfferedData:
+    """The offered data as they are now. Rules see a file as the asset with the table's name.
+
+    Raises:
+        Refused: the file is missing, or the asset cannot be queried.
+    """
+    asset = asset_id(core, form.asset or form.table)
+    if core.observed().covers(asset):
+        raise refused(f"{asset} is in audit mode, so its rules would not apply", "stop audit mode for it")
+    table = _versions(core, asset) if form.asset else None
+    stamp = sha256(encode([asset, table.ids() if table is not None else _file_state(Path(form.file))]))
+    data_keys.make_secret(home)
+    return OfferedData(
+        form=form,
+        terms=tables_in_force(core.holdings)[form.table],
+        asset=asset,
+        table=table.opened() if table is not None else None,
+        stamp=stamp.hex(),
+        purpose=purpose_of(core, ""),
+        memory=str(memory_of(core, home, offer)),
+        key=data_keys.derived_key(home, "rows behind answers"),
+    )
+
+
+def _versions(core: Core, asset: str) -> Table:
+    if member_of(asset) != core.identity.member:
+        raise refused(f"{asset} is a partner's asset, and a site offers only its own")
+    table = newest_table(core, asset, PRODUCTION)
+    if table is None:
+        raise refused(
+            f"there is no such file, and no version of {asset}", "check the name, or materialize it"
+        )
+    require_usable(core, table)
+    return table
+
+
+def _file_state(path: Path) -> list[str]:
+    if not path.is_absolute():
+        raise refused("an offer needs an asset, or the absolute path of a file")
+    try:
+        state = path.stat()
+    except (OSError, ValueError) as exc:
+        raise refused(f"the node cannot read {path}: {getattr(exc, 'strerror', exc)}") from exc
+    return [str(value) for value in (path, state.st_ino, state.st_size, state.st_ctime_ns)]

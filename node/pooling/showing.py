@@ -1,0 +1,166 @@
+"""Offers, questions and figures, as commands and the page list them. Functions of the core."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.machines.aftermath import out_of_date
+from comity.attestation.machines.pooling import (
+    Asked,
+    Offered,
+    approvals_under,
+    offers_of,
+    tables_in_force,
+    why_ended,
+)
+from comity.attestation.machines.releasing import recipients
+from comity.node.agents.looks import figures_in
+from comity.node.clearance.clearing import clear
+from comity.node.clearance.request import Request
+from comity.node.client.pool_forms import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
+from comity.node.client.problems import Refused
+from comity.node.client.runner_forms import Done
+from comity.node.core.core import Core
+from comity.node.facts.questions import own_asset, own_versions, questions
+from comity.node.facts.results import is_copied
+from comity.node.facts.versions import held_version
+from comity.node.home import pool_files
+from comity.node.home.home import Home
+from comity.node.intents.work.old_versions import last_withdrawal
+from comity.node.pooling import answers, offers
+from comity.node.pooling.answers import Standing
+from comity.protocol.execution import ShareRelease
+from comity.protocol.pooling.figure_tables import FigureTable
+from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, is_answer
+
+IN_ONE_TURN: Final = 16
+"""Questions that are read before other work gets its turn."""
+
+
+def offered_tables(core: Core) -> list[OfferedTable]:
+    return [
+        OfferedTable(
+            core.coalition.hex(),
+            core.name,
+            terms,
+            [_offer_entry(core, offer) for offer in offers_of(core.holdings, name).values()],
+        )
+        for name, terms in tables_in_force(core.holdings).items()
+    ]
+
+
+def _offer_entry(core: Core, offer: Offered) -> OfferEntry:
+    body = offer.body
+    return OfferEntry(
+        offer=offer.id.hex(),
+        site=offer.member,
+        until=body.not_after,
+        least_group=body.least_group,
+        approvals=list(approvals_under(core.holdings, offer)),
+        askers=list(body.askers),
+        lacks=list(body.lacks),
+        ended=why_ended(core.holdings, offer, core.clock.now()),
+    )
+
+
+def standing_offers(core: Core) -> list[Offered]:
+    """The offers that this organization has not withdrawn."""
+    tables = sorted({offer.body.table for offer in core.holdings.every(Offer)})
+    return list(filter(None, (offers.own_offer(core, table) for table in tables)))
+
+
+def failure_of(done: Done) -> str:
+    """Why a job has failed, for the site's own people."""
+    return ": ".join(filter(None, (done.message, done.private)))
+
+
+def own_offer(core: Core, home: Home, offer: Offered, checked: Done) -> OwnOffer:
+    form, table = pool_files.form_of(home, offer.id), offer.body.table
+    problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
+    if checked.lacks_memory:
+        problems.append(
+            "The memory of earlier answers is lost or full, so only ranges of counts leave. To go on without it:"
+            f" comity offer --accept-loss {table}"
+        )
+    source = (form.asset or form.file) if form is not None else ""
+    entry = _offer_entry(core, offer)
+    return OwnOffer(table, core.name, source, entry, problems, checked.rows_made, checked.persons)
+
+
+def question_entries(
+    core: Core, home: Home, failures: Mapping[bytes, Standing], limit: int, beginning: str = ""
+) -> Iterator[list[QuestionEntry] | None]:
+    """The newest questions whose ids have a beginning. Yields None in between, so that other work gets its turn."""
+    entries: list[QuestionEntry] = []
+    for question in islice(
+        (asked for asked in questions(core) if asked.id.hex().startswith(beginning)), limit
+    ):
+        entry = question_entry(core, question)
+        if core.identity.member in question.body.sites:
+            entry = _with_answer(core, home, question, entry, failures.get(question.id))
+        if beginning and (kept := pool_files.figures_of(home, bytes.fromhex(entry.answer))):
+            entry = replace(entry, withheld=kept.withheld)
+        entries.append(entry)
+        if len(entries) % IN_ONE_TURN == 0:
+            yield None
+    yield entries
+
+
+def question_entry(core: Core, question: Asked) -> QuestionEntry:
+    body, is_own = question.body, question.member == core.identity.member
+    pooled = next(own_versions(core, question, POOLED), None)
+    return QuestionEntry(
+        question=question.id.hex(),
+        coalition=core.coalition.hex(),
+        coalition_name=core.name,
+        at=question.header.at,
+        asker=question.member,
+        table=body.table,
+        sql=body.sql,
+        purpose=body.purpose,
+        credential=body.credential.hex(),
+        sites=list(body.sites),
+        pooled_asset=own_asset(core, question, POOLED) if is_own else "",
+        pooled=pooled.id.hex() if pooled is not None else "",
+    )
+
+
+def _with_answer(
+    core: Core, home: Home, question: Asked, entry: QuestionEntry, failure: Standing | None
+) -> QuestionEntry:
+    versions = list(own_versions(core, question))
+    left = [made.id.hex() for made in versions if is_copied(core, made, question.member)]
+    newest = versions[0].id.hex() if versions else ""
+    standing = failure or (Standing("left") if newest in left else answers.standing_of(core, home, question))
+    asset = own_asset(core, question, ANSWERS)
+    return replace(
+        entry, state=standing.state, reason=standing.reason, answer_asset=asset, answer=newest, left=left
+    )
+
+
+def figures_of(core: Core, home: Home, version: bytes) -> FigureTable:
+    """The figures that this organization has pooled, or those of an own answer that has left.
+
+    Raises:
+        Refused: there are none, or they are invalidated or out of date.
+    """
+    core = core.coalitions.holder(version, core)
+    made = held_version(core, version)
+    if is_answer(made.body.asset) and not recipients(core.holdings, made):
+        raise Refused(
+            "look_refused",
+            "this answer has not left, so only its officer sees it",
+            hint="comity release show",
+        )
+    cleared = clear(Request("check", core, [(core, made)]))
+    return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))
+
+
+def delete_out_of_date(core: Core, home: Home) -> None:
+    for version, path in pool_files.files_of_figures(home).items() if last_withdrawal(core) else ():
+        if core.holdings.adverse_about({version}) and out_of_date(core.holdings, version, core.clock.now()):
+            path.unlink(missing_ok=True)

@@ -1,0 +1,284 @@
+"""The tasks of a site: it checks its offers, prepares answers, and replies to askers.
+
+A runner reads the data, so the thread that votes never waits for a table. One answer is worked on at a time.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from comity.attestation.machines.pooling import Asked, Offered, tables_in_force, why_ended
+from comity.node.agents.runners import POOL, Runners
+from comity.node.client.pool_forms import OfferChange, OfferForm, OwnOffer
+from comity.node.client.problems import Refused
+from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Remember
+from comity.node.core.core import Core
+from comity.node.core.service import PULL_EVERY_S, Service
+from comity.node.facts.questions import own_versions, questions, why_not_taken
+from comity.node.facts.results import Made
+from comity.node.home import pool_files
+from comity.node.pooling import answers, offers, showing
+from comity.node.pooling.answers import Standing
+from comity.node.pooling.showing import failure_of
+from comity.protocol.errors import ConfigError
+from comity.protocol.frames import AnswerFrame, AskAnswerFrame
+from comity.protocol.pooling.records import QUESTION_S_MAX, Offer, Question
+
+REPLY_S: Final = 2.0
+"""After this time the asker hears that the site is working, and asks again."""
+FRESH_S: Final = 5.0
+"""The outcome of work serves a request so long. An asker that comes later starts the work again."""
+LOOK_EVERY_S: Final = 60.0
+"""Time between two looks at the offered data, and at the answers whose steps are deferred."""
+TRIES_MAX: Final = 2
+"""Versions that one request makes. A rule or a list may change during the first."""
+
+log = structlog.get_logger("comity.node")
+
+
+@dataclass(slots=True)
+class _Work:
+    done: trio.Event = field(default_factory=trio.Event)
+    standing: Standing = field(default_factory=lambda: Standing("declined"))
+
+
+class Site:
+    """The offers and answers of a node, in all of its coalitions.
+
+    Attributes:
+        failures: by question, why the last attempt has made no answer.
+    """
+
+    def __init__(self, runners: Runners, nursery: trio.Nursery) -> None:
+        self._runners, self._nursery, self.home = runners, nursery, runners.home
+        self._turn = trio.Lock()
+        self._work: dict[bytes, _Work] = {}
+        self._stamps: dict[bytes, str] = {}
+        self.failures: dict[bytes, Standing] = {}
+
+    # Offers
+
+    async def offer(self, service: Service, form: OfferForm) -> OwnOffer:
+        """Sign an offer if its table fits the terms. Raises: Refused: `offer_refused`, with all that does not fit."""
+        core = service.core
+        async with self._turn:
+            form = await service.call(
+                lambda: offers.spelled(form, tables_in_force(core.holdings)[form.table])
+            )
+            body, is_new = await service.call(offers.drafted, core, self.home, form)
+            data = await service.call(offers.data_of, core, self.home, form, body)
+            try:
+                done = await self._runners.do(POOL, CheckOffer(data, new_memory=is_new))
+                if done.code or done.misfits:
+                    raise offers.refused(
+                        "nothing is offered: " + "\n".join(done.misfits or [failure_of(done)])
+                    )
+            except BaseException:
+                if is_new:
+                    await trio.Path(data.memory).unlink(missing_ok=True)
+                raise
+            offer = await service.call(offers.publish, core, self.home, form, body)
+        self._stamps[offer.id] = data.stamp
+        return await service.call(showing.own_offer, core, self.home, offer, done)
+
+    async def change(self, service: Service, form: OfferChange) -> OwnOffer:
+        """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
+        core = service.core
+        offer = await service.call(offers.own_offer, core, form.table)
+        if offer is None:
+            raise offers.refused(
+                f"this organization does not offer {form.table}", "`comity offer` lists the offers"
+            )
+        if form.change == "withdraw":
+            await service.call(offers.withdraw, core, form.table)
+            self._runners.end(POOL)
+            return await service.call(showing.own_offer, core, self.home, offer, Done())
+        async with self._turn:
+            done = await self.check(service, offer)
+            if not done.lacks_memory:
+                raise offers.refused(
+                    failure_of(done) or f"the memory of {form.table} is whole, so there is no loss to accept"
+                )
+            data = await service.call(offers.data_behind, core, self.home, offer)
+            # The record comes first: no memory begins anew without it.
+            body = msgspec.structs.replace(offer.body, forgets=True)
+            offer = await service.call(offers.publish, core, self.home, data.form, body)
+            done = await self._runners.do(POOL, CheckOffer(data, new_memory=True))
+        return await service.call(showing.own_offer, core, self.home, offer, done)
+
+    async def check(self, service: Service, offer: Offered) -> Done:
+        """Compare the offered table, as it is now, with the terms."""
+        core = service.core
+        if ended := await service.call(why_ended, core.holdings, offer, core.clock.now()):
+            return Done("offer_refused", f"{ended}: offer the table again")
+        try:
+            data = await service.call(offers.data_behind, core, self.home, offer)
+            return await self._runners.do(POOL, CheckOffer(data))
+        except Refused as refusal:
+            return Done(refusal.code, refusal.message, private=refusal.hint)
+
+    # Answers
+
+    async def reply(self, service: Service, member: str, request: AskAnswerFrame) -> AnswerFrame:
+        """Reply to a member that asks for an answer. Only the asker gets it."""
+        core = service.core
+        question = await service.call(lambda: core.holdings.get(request.question, Question))
+        if question is None or question.member != member:
+            return AnswerFrame("declined", "it knows no such question of yours")
+        try:
+            if request.again:
+                standing = await service.call(answers.standing_of, core, self.home, question)
+                is_remembered = standing.state == "left"
+            else:
+                if (worked := await self._worked(service, question, request.pooled)) is None:
+                    return AnswerFrame("working")
+                standing, is_remembered = worked, worked.state in ("ready", "left")
+            if standing.made is None or not is_remembered:
+                return standing.refusal()
+            return await service.call(answers.handed_over, core, self.home, question, standing.made)
+        except Refused:
+            return AnswerFrame("waits")
+
+    async def _worked(self, service: Service, question: Asked, pooled: bytes | None) -> Standing | None:
+        """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
+
+        def forget(work: _Work) -> None:
+            if self._work.get(question.id) is work:
+                del self._work[question.id]
+
+        async def run(work: _Work) -> None:
+            async def advance() -> None:
+                work.standing = await self._advance(service, question, pooled, leaves=True)
+
+            await service.unharmed(question.member, advance)
+            work.done.set()
+            await trio.sleep(FRESH_S)
+            forget(work)
+
+        if (work := self._work.get(question.id)) is None:
+            work = self._work[question.id] = _Work()
+            self._nursery.start_soon(run, work)
+        with trio.move_on_after(REPLY_S):
+            await work.done.wait()
+            forget(work)
+            return work.standing
+        return None
+
+    async def _advance(
+        self, service: Service, question: Asked, pooled: bytes | None, *, leaves: bool
+    ) -> Standing:
+        """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
+        async with self._turn:
+            try:
+                standing = await self._tried(service, question, pooled, leaves=leaves)
+            except (Refused, ConfigError) as exc:
+                standing = Standing("waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", "")))))
+        before = self.failures.pop(question.id, None)
+        if standing.made is None:
+            self.failures[question.id] = standing
+            if standing != before:
+                # The reason may quote values of the table.
+                log.warning("question_unanswered", question=question.id.hex(), state=standing.state)
+        return standing
+
+    async def _tried(
+        self, service: Service, question: Asked, pooled: bytes | None, *, leaves: bool
+    ) -> Standing:
+        core, conflicts, tries = service.core, False, 0
+        while True:
+            move = await service.call(
+                answers.next_move, core, self.home, question, pooled, conflicts=conflicts
+            )
+            if isinstance(move, Standing):
+                if move.made is None or move.state != "ready":
+                    return move
+                if not leaves or await self._remembered(service, question, move.made):
+                    return move
+                conflicts = True
+                continue
+            if tries == TRIES_MAX:
+                standing = await service.call(answers.standing_of, core, self.home, question)
+                return Standing("waits", standing.reason or "the table keeps changing")
+            if (failure := await self._make(service, question, move)) is not None:
+                return failure
+            conflicts, tries = False, tries + 1
+
+    async def _make(self, service: Service, question: Asked, job: MakeAnswer) -> Standing | None:
+        """Have the runner make a version, and keep its file. Returns why it has not."""
+        done = await self._runners.do(POOL, job)
+        if done.file is None:
+            if done.code == "question_refused":
+                return Standing("declined", done.message, is_public=True)
+            return Standing("declined" if done.code == "offer_refused" else "waits", failure_of(done))
+        made = await service.call(lambda: next(own_versions(service.core, question)))
+        kept = pool_files.Kept(done.file, job.data.stamp, done.lacks_memory, done.withheld)
+        await trio.to_thread.run_sync(pool_files.keep_figures, self.home, made.id, kept)
+        return None
+
+    async def _remembered(self, service: Service, question: Asked, made: Made) -> bool:
+        offer = await service.call(offers.own_offer, service.core, question.body.table)
+        kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, made.id)
+        if offer is None or kept is None:
+            return False
+        data = await service.call(offers.data_behind, service.core, self.home, offer)
+        done = await self._runners.do(POOL, Remember(data, made.body.content.digest.hex(), kept.lacks_memory))
+        if done.code not in ("", "copy_outdated"):
+            raise offers.refused(failure_of(done))
+        return not done.code
+
+    # In the background
+
+    async def follow(self, service: Service) -> None:
+        """Prepare the answers to new questions, and look at the offered data, until cancelled."""
+        core, seen, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
+        while True:
+            await trio.sleep(PULL_EVERY_S)
+            offered, asked = await service.call(
+                lambda: list(map(core.holdings.state.count, ("offer", "question")))
+            )
+            if not offered:
+                continue
+            if is_due := trio.current_time() >= look_at:
+                look_at = trio.current_time() + LOOK_EVERY_S
+                await service.unharmed("this node", partial(self._look_at_data, service))
+            if is_due or asked != seen:
+                seen = asked
+                await service.unharmed("this node", partial(self._prepare, service, retries=is_due))
+
+    async def _prepare(self, service: Service, *, retries: bool) -> None:
+        for question in await service.call(_without_answer, service.core):
+            failure = self.failures.get(question.id)
+            if failure is None or (retries and failure.state == "waits"):
+                await self._advance(service, question, None, leaves=False)
+
+    async def _look_at_data(self, service: Service) -> None:
+        """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
+        core = service.core
+        await service.call(showing.delete_out_of_date, core, self.home)
+        for offer in await service.call(showing.standing_offers, core):
+            stamp = ""
+            with suppress(Refused, KeyError):
+                stamp = (await service.call(offers.data_behind, core, self.home, offer)).stamp
+            if self._stamps.get(offer.id) != stamp:
+                self._stamps[offer.id] = stamp
+                done = await self.check(service, offer)
+                if done.code or done.misfits:
+                    log.warning("offer_misfit", table=offer.body.table)
+
+
+def _without_answer(core: Core) -> list[Asked]:
+    """The questions that this site takes, and has made no version for, the oldest first."""
+    if core.is_set_back or core.holdings.governance() is None:
+        return []
+    if not any(offer.member == core.identity.member for offer in core.holdings.every(Offer)):
+        return []
+    asked = questions(core, since=core.clock.now() - QUESTION_S_MAX)
+    unanswered = (question for question in asked if not any(own_versions(core, question)))
+    return [question for question in unanswered if not why_not_taken(core, question)][::-1]

@@ -1,0 +1,62 @@
+"""The file of an answer or of pooled figures, and the proof that holds all answers to one question.
+
+Spec: docs/spec/pooling.md sections 4 and 7.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from comity.protocol.encoding import Form, decode, encode
+from comity.protocol.errors import DecodeError
+from comity.protocol.governance import Salt
+from comity.protocol.identifiers import MemberId, sha256
+from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
+from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
+
+PROOF_MAGIC: Final = b"comity pooled 1\n"
+POOLED_BYTES_KEPT: Final = 2 * 1_048_576
+"""A node keeps pooled figures up to this size for its page. In base64 they fit into one request."""
+
+
+class FiguresFile(Form, frozen=True, forbid_unknown_fields=True):
+    """JSON with the salt of its digest, or a sealed file, which has the salt inside."""
+
+    content: bytes
+    salt: Annotated[bytes, msgspec.Meta(max_length=CONTENT_SALT_BYTES)] = b""
+
+    @property
+    def is_sealed(self) -> bool:
+        return self.content.startswith(MAGIC)
+
+    @property
+    def digest(self) -> bytes:
+        """The digest for its record. A sealed file only claims it, until it is opened."""
+        if self.is_sealed:
+            return self.content[-ENDING.size :][:32]
+        return bytes.fromhex(salted(sha256(self.content).hex(), self.salt))
+
+
+class Proof(Form, frozen=True, forbid_unknown_fields=True):
+    """All that a stranger needs to pool the answers again. In its file, `PROOF_MAGIC` comes first.
+
+    `salt` is that of the pooled figures. `missing` are the sites without whose answers the asker has pooled.
+    """
+
+    bundle: bytes
+    salt: Salt
+    answers: Annotated[dict[MemberId, FiguresFile], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+
+    def written(self) -> bytes:
+        return PROOF_MAGIC + encode(self)
+
+
+def read_proof(data: bytes) -> Proof:
+    """Raises: DecodeError: the file is cut or changed."""
+    try:
+        return decode(data.removeprefix(PROOF_MAGIC), Proof, BUNDLE_BYTES_MAX)
+    except DecodeError as exc:
+        raise DecodeError("the proof is cut or changed: get the file again") from exc

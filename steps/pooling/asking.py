@@ -1,0 +1,400 @@
+"""`comity.pool`: ask the sites, and pool their answers in a governed step."""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from comity.node.client import (
+    InputForm,
+    NodeClient,
+    NodeError,
+    OutputForm,
+    ReadForm,
+    StepForm,
+    TermForm,
+    pool_client,
+)
+from comity.node.client.forms import ColumnNoteForm
+from comity.node.client.pool_forms import (
+    CollectForm,
+    OfferedTable,
+    PooledForm,
+    QuestionEntry,
+    QuestionForm,
+    SiteAnswer,
+)
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.pooling.figures import PADDED_SIZE, POOLED_TYPE, Answer, QuestionError
+from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
+from comity.protocol.pooling.merging import decode_answer_file, pool_answers
+from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.protocol.sealing import heading_in
+from comity.steps.course import asking
+from comity.steps.course.course import Course
+from comity.steps.course.errors import (
+    ReadRefused,
+    StepDeferred,
+    StepRefused,
+    WriteRefused,
+    refusing,
+    unanswered,
+)
+from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.node_access.node_place import client_of, node_place
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.requester import who_asks
+from comity.steps.pooling import recording
+from comity.steps.pooling.compiler import Compiled, compile_question
+from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
+from comity.steps.storage.port import Slot
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from comity.steps.python_api.assets import StoreOrPath
+    from comity.steps.storage.store import Store
+
+WORK_S_MAX: Final = 3_600.0
+"""The longest wait for a site that says that it is working. The first question loads its table."""
+PAUSE_S: Final = 1.0
+"""Time between two requests to a site that waits or is offline."""
+DECISION_S: Final = 20.0
+"""The shortest wait for the decision on the step that pools."""
+STATES: Final = {
+    "answered": "has answered",
+    "working": "is working",
+    "waits": "waits",
+    "declined": "has declined",
+    "offline": "is offline",
+}
+
+Told: TypeAlias = Callable[[str, SiteAnswer], None]
+log = logging.getLogger("comity")
+
+
+@dataclass(frozen=True, slots=True)
+class Wish:
+    """A question, and the options of `pool`. `table` is the governed asset for the result, with its store."""
+
+    sql: str
+    sites: Sequence[str] = ()
+    partial: bool = False
+    by_site: bool = False
+    purpose: str = ""
+    credential: str = ""
+    wait_max_s: float = 0.0
+    with_proof: bool = False
+    table: tuple[Slot, Store] | None = None
+    run: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """A pooled result. `version` is the id of its figures, and `table_version` that of the governed table."""
+
+    question: QuestionEntry
+    sites: Mapping[str, SiteAnswer]
+    result: ResultTable
+    version: str
+    table_version: str
+    proof: Proof | None
+
+
+def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+    sql: str,
+    *,
+    sites: Sequence[str] = (),
+    partial: bool = False,
+    by_site: bool = False,
+    asset: str = "",
+    store: StoreOrPath | None = None,
+    proof: Path | str | None = None,
+    purpose: str = "",
+    wait_max_s: float = 0.0,
+    coalition: str = "",
+    home: Path | str | None = None,
+    credential: str = "",
+) -> pd.DataFrame:
+    """Ask all sites that offer a table one question, and return the pooled answer.
+
+    ```python
+    wards = comity.pool("SELECT ward, count(*) AS visits, avg(days) FROM visits GROUP BY ALL")
+    ```
+
+    The frame's `attrs` have the `question`, the `version` of the pooled figures, the `sites` and the `notes`.
+
+    Args:
+        sql: one SELECT on one table.
+        sites: the members to ask; by default all that offer the table.
+        partial: whether to pool without the sites that give no answer. No figure is exact then.
+        by_site: whether each site's own figures are rows, too.
+        asset: the name under which the table is also stored, for governed steps. The sites are among its owners.
+        store: the store of that asset, as for `comity.step`.
+        proof: the file to write for `comity verify`. It holds each site's answer.
+        purpose: the purpose of the question; otherwise the node's purpose, or the only one of the coalition.
+        wait_max_s: the seconds to wait for sites that wait or are offline, at most 3,600.
+        coalition: the name of the coalition, if several have the table.
+        home: the node directory; otherwise `COMITY_HOME`, or the variables of a worker.
+        credential: the id of an automation credential; otherwise the node's credential.
+
+    Raises:
+        ConfigError: the question cannot be asked as it is written, or an option is wrong. Nothing was sent.
+        StepDeferred: a site's answer is missing. Its `details` have the state of each site. Ask again later.
+        StepRefused: the question or the pooling is not permitted.
+        NodeUnavailable: the node gives no answer.
+    """
+    if isinstance(sites, str):
+        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+    node = node_place(home)
+    credential, requester = who_asks(credential, None, None, node)
+    if requester is not None:
+        raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
+    table = table_for(asset, store)
+    wish = Wish(sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table)
+    outcome = pooled(
+        client_of(node).within(coalition), wish, lambda *told: log.info("Comity: %s", in_words(*told))
+    )
+    if proof is not None and outcome.proof is not None:
+        write_proof(outcome.proof, Path(proof))
+    frame: pd.DataFrame = _frame(outcome.result.table)
+    answered = [site for site, answer in outcome.sites.items() if answer.state == "answered"]
+    frame.attrs.update(
+        question=outcome.question.question,
+        version=outcome.version,
+        sites=answered,
+        notes=list(outcome.result.notes),
+    )
+    return frame
+
+
+def _frame(table: Any) -> Any:
+    """A count stays an integer beside a missing one."""
+    import pandas as pd
+
+    from comity.steps.tables.arrow import pa
+
+    return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
+
+
+def table_for(asset: str, store: StoreOrPath | None) -> tuple[Slot, Store] | None:
+    if not asset:
+        return None
+    from comity.steps.python_api.assets import Asset, store_at
+
+    return Asset(asset).slot, store_at(store)
+
+
+def write_proof(proof: Proof, path: Path) -> None:
+    """Only the owner can read the file. Raises: ConfigError: it cannot be written."""
+    try:
+        path.touch(0o600)
+        path.write_bytes(proof.written())
+    except OSError as exc:
+        raise ConfigError(f"{path} cannot be written: {exc.strerror}") from exc
+
+
+def in_words(site: str, answer: SiteAnswer) -> str:
+    return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
+
+
+def compiled_for(client: NodeClient, sql: str) -> tuple[Compiled, OfferedTable]:
+    """Raises: ConfigError: no site would answer the question as it is written."""
+    tables = pool_client.offered_tables(client)
+    try:
+        compiled = compile_question(sql, [table.terms for table in tables])
+        require_runs(compiled)
+    except QuestionError as exc:
+        raise ConfigError(f"nothing was sent: {exc}") from None
+    table, *others = (table for table in tables if table.terms.name == compiled.terms.name)
+    if others:
+        names = " and ".join(holder.coalition_name for holder in (table, *others))
+        raise ConfigError(f"{names} each have a table {table.terms.name}: choose one with --coalition")
+    return compiled, table
+
+
+def pooled(client: NodeClient, wish: Wish, told: Told) -> Outcome:
+    """Ask, collect and pool. `told` hears of each site when its state changes. Raises as `pool`."""
+    asking.require_wait(wish.wait_max_s)
+    try:
+        compiled, table = compiled_for(client, wish.sql)
+        sites = sorted(set(wish.sites)) or [offer.site for offer in table.offers]
+        form = QuestionForm(table.terms.name, wish.sql.strip(), sites, wish.purpose, wish.credential)
+        question = pool_client.ask(client.within(table.coalition), form)
+        with ThreadPoolExecutor(len(sites)) as threads:
+            states = _collected(client, question, sites, wish.wait_max_s, told, threads)
+            answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
+            if not (answered and wish.partial):
+                _require_all(question, states)
+            course = _begun(PatientClient(client, 0.0), wish, compiled, question, answered)
+            forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
+            fetched = dict(
+                zip(answered, threads.map(lambda form: pool_client.collect(client, form), forms), strict=True)
+            )
+        _require_all(question, fetched)
+        files = {site: _verified(course, answer) for site, answer in fetched.items()}
+        return _recorded(course, wish, compiled, question, states, files)
+    except NodeError as exc:
+        raise unanswered(StepRefused, "the question has no result", exc) from exc
+
+
+def _collected(
+    client: NodeClient,
+    question: QuestionEntry,
+    sites: Sequence[str],
+    wait_max_s: float,
+    told: Told,
+    threads: ThreadPoolExecutor,
+) -> dict[str, SiteAnswer]:
+    began, states = time.monotonic(), dict[str, SiteAnswer]()
+
+    def collect(site: str) -> None:
+        answer = pool_client.collect(client, CollectForm(question.question, site))
+        if answer != states.get(site):
+            told(site, answer)
+        states[site] = answer
+
+    patience = {"working": WORK_S_MAX, "waits": wait_max_s, "offline": wait_max_s}
+    pending = sites
+    while pending:
+        round_ends = time.monotonic() + PAUSE_S
+        list(threads.map(collect, pending))
+        pending = [site for site in sites if time.monotonic() < began + patience.get(states[site].state, 0.0)]
+        time.sleep(max(0.0, round_ends - time.monotonic()) if pending else 0.0)
+    return dict(sorted(states.items()))
+
+
+def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> None:
+    causes = [
+        TermForm("answer_missing", {"member": site, "state": answer.state}, message=in_words(site, answer))
+        for site, answer in states.items()
+        if answer.state != "answered"
+    ]
+    if causes:
+        text = f"question {question.question[:16]} has no result yet: {asking.listed(causes)}"
+        raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
+
+
+def _begun(
+    client: PatientClient,
+    wish: Wish,
+    compiled: Compiled,
+    question: QuestionEntry,
+    answered: Mapping[str, SiteAnswer],
+) -> Course:
+    """Have the step decided that reads the answers, and begin it."""
+    outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
+    if wish.table is not None:
+        names, used = (
+            result_table(compiled, {}, by_site=wish.by_site).table.column_names,
+            compiled.plan.columns,
+        )
+        # A column under another name may be computed from any column of the question.
+        notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in used]
+        slot, store = wish.table
+        outputs.append(OutputForm(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
+    form = StepForm(
+        orchestrator=ORCHESTRATOR,
+        run=wish.run or str(uuid.uuid4()),
+        step="pool",
+        job=question.table,
+        code=question.question,
+        outputs=outputs,
+        inputs=[InputForm(answer.asset) for answer in answered.values()],
+        purpose=question.purpose,
+        credential=question.credential,
+        context=measure_context(measure_code(Path(__file__).parent)),
+        wait_s=asking.FIRST_WAIT_S,
+        together=True,
+    )
+    wait_s = max(wish.wait_max_s, DECISION_S)
+    answer = asking.decided(
+        client, form, wait_s, lambda _, needs, __: client.warn(f"the pooling waits for {needs}")
+    )
+    if answer.outcome not in asking.PERMITTED:
+        raise asking.not_permitted(form.step, answer, wait_s, "Ask again when that has arrived.")
+    course = Course(
+        client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
+    )
+    recording.require_whole(course, course.permitted(question.pooled_asset, ""))
+    if wish.table is not None:
+        with refusing(WriteRefused, f"{wish.table[0].name} is not written", answer):
+            course.require_place(wish.table[1], [wish.table[0]])
+    course.start(course.all_permitted(), has_read=True)
+    return course
+
+
+def _verified(course: Course, answer: SiteAnswer) -> FiguresFile:
+    """The file of an answer in clear, if it is the version that the permit names."""
+    file = answer.file or FiguresFile(b"")
+    read = course.client.read(ReadForm(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
+    if not read.admitted:
+        raise ReadRefused(
+            f"{answer.asset} is not read: {asking.listed(read.causes)}", read.causes, course.answer
+        )
+    try:
+        return pool_client.unsealed(file, course.key_of(heading_in(file.content))) if file.is_sealed else file
+    except DecodeError as exc:
+        raise _unreadable(answer.asset, str(exc)) from exc
+
+
+def _decoded(site: str, file: FiguresFile, compiled: Compiled) -> Answer:
+    try:
+        answer = decode_answer_file(file.content)
+    except DecodeError as exc:
+        raise _unreadable(f"the answer of {site}", str(exc)) from exc
+    if answer.plan != compiled.plan:
+        raise _unreadable(
+            f"the answer of {site}", "it has computed something else: compare the versions of Comity"
+        )
+    return answer
+
+
+def _unreadable(what: str, reason: str) -> ReadRefused:
+    text = f"{what} cannot be pooled: {reason}. Ask the other sites alone"
+    return ReadRefused(text, [TermForm("data_unreadable", message=text)])
+
+
+def _recorded(
+    course: Course,
+    wish: Wish,
+    compiled: Compiled,
+    question: QuestionEntry,
+    states: Mapping[str, SiteAnswer],
+    files: dict[str, FiguresFile],
+) -> Outcome:
+    """Pool the answers, and have the figures and the table recorded."""
+    answers = {site: _decoded(site, file, compiled) for site, file in files.items()}
+    missing = tuple(site for site in states if site not in files)
+    try:
+        figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
+        result = result_table(compiled, answers, missing, by_site=wish.by_site)
+    except DecodeError as exc:
+        raise _unreadable("an answer", str(exc)) from exc
+    except QuestionError as exc:
+        raise ConfigError(str(exc)) from None
+    version, stored = recording.record(
+        course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
+    )
+    form = PooledForm(version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, wish.with_proof)
+    bundle = pool_client.keep_pooled(course.client, form).bundle
+    outcome = Outcome(
+        question, states, result, version, "", Proof(bundle, figures.salt, files, missing) if bundle else None
+    )
+    if wish.table is None:
+        return outcome
+    from comity.steps.course.staged_output import StagedOutput
+
+    slot, store = wish.table
+    output = StagedOutput(course, store, {slot: _frame(result.table)})
+    with closing(output), refusing(WriteRefused, f"{slot.name} is not written", course.answer):
+        return replace(outcome, table_version=output.write()[0].actuation)

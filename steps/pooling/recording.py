@@ -1,0 +1,71 @@
+"""Declares and records figures as the output of a step: a site's answer, or the asker's pooled figures."""
+
+from __future__ import annotations
+
+import io
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from comity.node.client import OutputForm, PermittedOutput, TermForm
+from comity.node.client.forms import ColumnNoteForm
+from comity.protocol.pooling.figures import PADDED_SIZE, Plan
+from comity.protocol.pooling.files import FiguresFile
+from comity.protocol.sealing import CONTENT_SALT_BYTES
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.course.asking import listed
+from comity.steps.course.course import Course
+from comity.steps.course.errors import StepRefused
+from comity.steps.storage.disk.sealed_files import sealing
+from comity.steps.storage.port import Measured
+
+COUNTS: Final = "counts"
+"""The column that figures have even if the question names none."""
+
+
+def output_form(asset: str, media_type: str, plan: Plan, sources: Mapping[str, str]) -> OutputForm:
+    """Rules see figures as a table of the columns that the question uses. `sources` has their names in the input."""
+    notes = [ColumnNoteForm(name, sources=[sources[name]]) for name in plan.columns if name in sources]
+    columns = list(plan.columns) or [COUNTS]
+    return OutputForm(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
+
+
+def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermForm] = ()) -> None:
+    """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
+
+    Args:
+        met: the obligations that were applied to the rows behind the figures.
+    """
+    answer = course.answer
+    if answer.way != "staged" or answer.apart:
+        text = f"the step would be kept apart, and its figures could not be used: {answer.way_reason}"
+        raise StepRefused(text, [TermForm("way_not_possible", message=text)], answer)
+    applied = [(term.code, term.parameters) for term in met if term.code in VALUE_OBLIGATIONS]
+    unmet = [term for term in output.obligations if (term.code, term.parameters) not in applied]
+    if unmet or not output.all_columns:
+        text = f"rules restrict {output.asset}, and figures are made whole or not at all: {listed(answer.causes)}"
+        raise StepRefused(text, answer.causes, answer)
+
+
+def with_new_salt(content: bytes) -> FiguresFile:
+    return FiguresFile(content, secrets.token_bytes(CONTENT_SALT_BYTES))
+
+
+def record(
+    course: Course,
+    output: PermittedOutput,
+    file: FiguresFile,
+    media_type: str,
+) -> tuple[str, FiguresFile]:
+    """Have the node record figures, without their size, rows or duration.
+
+    Returns:
+        The id of the version, and its file as it may be stored: sealed, if policy seals it.
+    """
+    begun, digest, seal = course.begun(output), file.digest.hex(), b""
+    for heading, key in begun.sealed.items():
+        sealed = io.BytesIO()
+        sealing(file.content, digest, heading, key, file.salt)(sealed)
+        file, seal = FiguresFile(sealed.getvalue()), heading.seal
+    measured = Measured(digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True)
+    return course.client.actuate(begun.actuation(measured, 0)).actuation, file

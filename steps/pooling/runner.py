@@ -1,0 +1,288 @@
+"""The runner of a site. It reads the offered tables under their permits, and makes each answer as a step.
+
+    python -m comity.steps.pooling.runner SETTINGS
+
+The step has two outputs: the extract, to which the table's rules apply, and the answer. Extracts stay in memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+
+from comity.node.client import (
+    InputForm,
+    NodeError,
+    OutputForm,
+    PermittedOutput,
+    ReadForm,
+    StepForm,
+    TermForm,
+)
+from comity.node.client.runner_forms import (
+    CheckOffer,
+    Done,
+    Job,
+    MakeAnswer,
+    OfferedData,
+    Remember,
+    RunnerSettings,
+)
+from comity.protocol.errors import ConfigError
+from comity.protocol.extracts import extract_of
+from comity.protocol.identifiers import member_of
+from comity.protocol.pooling.figures import ANSWER_TYPE, PADDED_SIZE, QuestionError
+from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.steps.agent_queries import extracts
+from comity.steps.agent_queries.runner import Runner, main
+from comity.steps.course import asking
+from comity.steps.course.course import Course
+from comity.steps.course.errors import StepError, StepRefused
+from comity.steps.permits.names import any_case, as_permitted
+from comity.steps.pooling import recording
+from comity.steps.pooling.checks import draft_answer
+from comity.steps.pooling.compiler import compile_question
+from comity.steps.pooling.fitting import read_offered
+from comity.steps.pooling.memory import Memory
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.storage.disk.asset_folder import actuation_beside
+from comity.steps.storage.port import Measured
+from comity.steps.tables.arrow import pa
+from comity.steps.tables.batches import whole
+
+TABLES_KEPT: Final = 4
+"""Offered tables that stay in memory: those that were used last."""
+NICENESS: Final = 5
+"""The node's votes come before the figures."""
+EXTRACT_TYPE: Final = "application/vnd.apache.arrow.stream"
+_POSITION: Final = "comity_row_position"
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """An extract in memory. `basis` stands for all that it was made from, and the node has admitted `reads`."""
+
+    basis: bytes
+    table: SiteTable
+    stamp: str
+    columns: list[str]
+    reads: list[ReadForm]
+    digest: str
+
+
+class SiteRunner(Runner):
+    """The extracts and the memories of a site."""
+
+    def __init__(self, settings: RunnerSettings) -> None:
+        super().__init__(settings)
+        self._loaded: dict[bytes, _Loaded] = {}
+        self._memories: dict[str, Memory] = {}
+        self._file: Any = None
+        """The offered file, if this job has read it."""
+
+    def _work(self, job: Job) -> Done:
+        try:
+            match job:
+                case CheckOffer():
+                    return self._check(job)
+                case MakeAnswer():
+                    return self._answer(job)
+                case Remember():
+                    return Done() if self._remember(job) else Done("copy_outdated")
+                case _:
+                    return super()._work(job)
+        except QuestionError as exc:
+            return Done("question_refused", str(exc))
+        except StepError as exc:
+            return Done("not_permitted" if exc.retryable else "offer_refused", str(exc))
+        except ConfigError as exc:
+            return Done("offer_refused", str(exc))
+        finally:
+            self._file = None
+
+    def _memory(self, data: OfferedData) -> Memory | None:
+        """None if the memory is lost or full."""
+        if data.memory in self._memories and not Path(data.memory).exists():
+            self._memories.pop(data.memory).close()
+        if data.memory not in self._memories:
+            if (memory := Memory.open(Path(data.memory), data.key)) is None:
+                return None
+            self._memories[data.memory] = memory
+        return None if self._memories[data.memory].is_full else self._memories[data.memory]
+
+    def _check(self, job: CheckOffer) -> Done:
+        data = job.data
+        if job.new_memory:
+            Path(data.memory).unlink(missing_ok=True)
+            self._memory(data)
+            self._loaded.clear()
+            Memory.create(Path(data.memory))
+        form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
+        try:
+            course = self._begun(data, replace(form, purpose=data.purpose))
+        except NodeError as exc:
+            if exc.code != "purpose_unknown":
+                raise
+            # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
+            course = self._begun(data, form)
+        table = self._table(course, data)
+        return Done(
+            misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
+            rows_made=table.rows,
+            persons=table.persons,
+            lacks_memory=self._memory(data) is None,
+        )
+
+    def _answer(self, job: MakeAnswer) -> Done:
+        data = job.data
+        plan = compile_question(job.sql, [data.terms]).plan
+        for name in set(plan.columns).intersection(data.form.lacks):
+            raise QuestionError(f"it does not offer the column {name}")
+        output = recording.output_form(job.asset, ANSWER_TYPE, plan, data.form.columns if data.table else {})
+        run = f"{job.question[:16]}-{job.generation}"
+        course = self._begun(
+            data,
+            StepForm(ORCHESTRATOR, run, "answer", job.offer, job.question, [output], purpose=job.purpose),
+        )
+        table, memory = self._table(course, data), self._memory(data)
+        for name in table.misfits.keys() & {data.terms.person, *plan.columns}:
+            raise ConfigError(table.misfits[str(name)])
+        try:
+            draft = draft_answer(table, plan, job.least_group, memory, let_go=job.let_go)
+        except QuestionError as exc:
+            # Even the size of an answer waits for its approval.
+            raise ConfigError(str(exc)) if job.needs_approval else exc from None
+        file = recording.with_new_salt(msgspec.json.encode(draft.answer))
+        if memory is not None:
+            memory.hold(file.digest.hex(), draft.entry)
+        version, file = recording.record(course, course.permitted(job.asset, ""), file, ANSWER_TYPE)
+        # The names of small groups are values of the table.
+        withheld = [] if course.has_sealed else draft.withheld
+        return Done(version=version, file=file, lacks_memory=memory is None, withheld=withheld)
+
+    def _remember(self, job: Remember) -> bool:
+        """An answer that was made without the memory has only ranges. It may leave while the memory is still lost."""
+        memory = self._memory(job.data)
+        return job.lacks_memory if memory is None else memory.commit(job.digest)
+
+    def _begun(self, data: OfferedData, form: StepForm) -> Course:
+        """Add the extract to a step, have it decided, and begin its work."""
+        extract = OutputForm(
+            _extract(data), "", self._columns(data), EXTRACT_TYPE, reversible=True, samples=False
+        )
+        inputs = [
+            InputForm(data.asset, partition) for partition in (data.table.partitions if data.table else ())
+        ]
+        step = replace(
+            form,
+            outputs=[*form.outputs, extract],
+            inputs=inputs,
+            context=self._context,
+            together=True,
+            wait_s=asking.FIRST_WAIT_S,
+        )
+        answer = self._client.submit_step(step)
+        if answer.outcome in asking.UNDECIDED and not answer.needs:
+            answer = self._client.step(answer.intent, asking.WAIT_SLICE_S)
+        if answer.outcome not in asking.GOES_AHEAD:
+            raise asking.not_permitted(step.step, answer, asking.FIRST_WAIT_S, "Then it can go on.")
+        if causes := [cause for output in answer.left_out for cause in output.causes]:
+            raise StepRefused(f"step {step.step} is refused: {asking.listed(causes)}", causes, answer)
+        assets = {output.asset for output in form.outputs}
+        course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
+        for asset in assets:
+            met = course.permitted(extract.asset, "").obligations
+            recording.require_whole(course, course.permitted(asset, ""), met)
+        if course.has_permit:
+            course.start(course.all_permitted(), has_read=True)
+        return course
+
+    def _columns(self, data: OfferedData) -> list[str]:
+        if data.table is not None:
+            return data.table.columns
+        if (made := actuation_beside(Path(data.form.file))) is not None:
+            raise ConfigError(f"{data.form.file} is a version of {made.asset} by now: offer it again")
+        known = (loaded.columns for loaded in self._loaded.values() if loaded.stamp == data.stamp)
+        return next(known, None) or list(self._read_file(data).column_names)
+
+    def _read_file(self, data: OfferedData) -> Any:
+        if self._file is None:
+            self._file = read_offered(Path(data.form.file))
+        return self._file
+
+    def _table(self, course: Course, data: OfferedData) -> SiteTable:
+        """The extract under the step's permit. A kept one serves only if it would be made in the same way now."""
+        begun = course.begun(course.permitted(_extract(data), "")) if course.has_permit else None
+        permitted, memory = begun.permitted if begun else None, self._memory(data)
+        name = msgspec.json.encode([data.terms, data.form.file, data.asset])
+        applied = permitted and (permitted.columns, permitted.obligations, permitted.values)
+        basis = hashlib.sha256(msgspec.json.encode([data, applied, memory is None], order="sorted")).digest()
+        loaded = self._loaded.pop(name, None)
+        if loaded is None or not self._serves(loaded, basis, course):
+            del loaded
+            loaded = self._load(course, data, permitted, basis)
+        self._loaded[name] = loaded
+        for old in list(self._loaded)[:-TABLES_KEPT]:
+            del self._loaded[old]
+        if begun is not None:
+            measured = Measured(loaded.digest, PADDED_SIZE, EXTRACT_TYPE, 0)
+            begun.discard(measured, TermForm("extract_served"), passed=True)
+        return loaded.table
+
+    def _serves(self, loaded: _Loaded, basis: bytes, course: Course) -> bool:
+        if loaded.basis != basis:
+            return False
+        return all(
+            self._client.read(replace(read, intent=course.answer.intent)).admitted for read in loaded.reads
+        )
+
+    def _load(
+        self, course: Course, data: OfferedData, permitted: PermittedOutput | None, basis: bytes
+    ) -> _Loaded:
+        extract, form, versions = extracts.Extract(self._folder, in_memory=True), data.form, data.table
+        source: Any
+        if versions is None:
+            source = self._read_file(data)
+        else:
+            with self._sources(str(Path(form.file).parent) if form.file else "") as places:
+                source = extracts.joined(
+                    extracts.read_partition(extract, course, versions, partition, places)
+                    for partition in versions.partitions
+                )
+            source = source.rename_columns(as_permitted(source.column_names, versions.columns, any_case))
+        kept = source.append_column(_POSITION, pa.array(np.arange(source.num_rows)))
+        if permitted is not None:
+            met = [*versions.met, *versions.met_groups] if versions is not None else []
+            kept = whole(
+                extracts.permitted_part(
+                    kept, replace(permitted, columns=[*permitted.columns, _POSITION]), met
+                )
+            )
+        positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
+        table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, self._memory(data))
+        return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))
+
+
+def _extract(data: OfferedData) -> str:
+    return extract_of(member_of(data.asset), data.asset)
+
+
+def _digest_of(table: Any) -> str:
+    """The digest of an extract's batches. The node salts it."""
+    digest = hashlib.sha256(table.schema.serialize())
+    for batch in table.to_batches(max_chunksize=262_144):
+        digest.update(batch.serialize())
+    return digest.hexdigest()
+
+
+if __name__ == "__main__":
+    os.nice(NICENESS)
+    main(msgspec.json.decode(sys.argv[1], type=RunnerSettings), SiteRunner)
