@@ -1,0 +1,189 @@
+"""The rows behind one figure of an answer, group by group: as `Cells` of a table, and as a `Layer` in the memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
+import numpy as np
+
+from comity.protocol.pooling.figures import Cause
+
+Array: TypeAlias = Any
+"""An array of numpy."""
+Unit: TypeAlias = Literal["rows", "persons", "values"]
+Range: TypeAlias = tuple[int, int | None, Cause]
+COUNTS: Final = "counts"
+"""The family of all counts of rows and persons. Each measure has families of its own."""
+_SAMPLE_ROWS: Final = 1_024
+"""Rows in the sample of a layer with few cells. A larger sample only saves comparisons of all rows."""
+
+
+def mixed(numbers: Array) -> Array:
+    """SplitMix64: spreads numbers over 64 bits, and hides nothing."""
+    bits = numbers.astype(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        bits ^= bits >> np.uint64(shift)
+        bits *= np.uint64(factor)
+    return bits
+
+
+def starts_of(*columns: Array) -> Array:
+    """The positions at which a run of equal rows begins."""
+    begins = np.zeros(len(columns[0]), bool)
+    begins[:1] = True
+    for column in columns:
+        begins[1:] |= column[1:] != column[:-1]
+    return np.flatnonzero(begins)
+
+
+def ranks_in(lengths: Array) -> Array:
+    """The numbers from 0 up to each length, one run after the other."""
+    return np.arange(lengths.sum()) - np.repeat(np.cumsum(lengths) - lengths, lengths)
+
+
+def distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
+    """The distinct pairs of two arrays of 32 bits, in order."""
+    pairs = np.sort(cells.astype(np.int64) << 32 | persons)
+    pairs = pairs[starts_of(pairs)]
+    return pairs >> 32, pairs & 0xFFFFFFFF
+
+
+@dataclass(frozen=True)
+class Cells:
+    """Rows of a table with their cell and their person, ordered by both.
+
+    Cells are numbered from 1 and below `end`. Person 0 stands for all rows without an id, and never counts.
+    """
+
+    rows: Array
+    cell: Array
+    person: Array
+    end: int
+
+    @classmethod
+    def ordered(cls, rows: Array, cell: Array, person: Array, end: int) -> Cells:
+        """Order rows by their cells. The rows of each cell are already ordered by person."""
+        cell = cell.astype(np.min_scalar_type(end))
+        order = np.argsort(cell, kind="stable")
+        return cls(rows[order], cell[order], person[order], end)
+
+    def where(self, wanted: Array) -> Cells:
+        return self if wanted.all() else Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
+
+    def spread(self, by_cell: Array) -> Array:
+        """For each row, the value of its cell."""
+        return np.repeat(by_cell, self.sizes)
+
+    def reduce(self, values: Array, operation: Any = np.add) -> Array:
+        """For each cell, the sum of the values of its rows."""
+        totals, is_filled = np.zeros(self.end, values.dtype), self.sizes > 0
+        totals[is_filled] = operation.reduceat(values, self.bounds[:-1][is_filled])
+        return totals
+
+    @cached_property
+    def bounds(self) -> Array:
+        return np.searchsorted(self.cell, np.arange(self.end + 1, dtype=self.cell.dtype))
+
+    @cached_property
+    def sizes(self) -> Array:
+        return np.diff(self.bounds)
+
+    @cached_property
+    def person_starts(self) -> Array:
+        return starts_of(self.cell, self.person)
+
+    @cached_property
+    def by_person(self) -> Cells:
+        """One row of each person in each cell."""
+        starts = self.person_starts
+        return Cells(self.rows[starts], self.cell[starts], self.person[starts], self.end)
+
+    @cached_property
+    def identified(self) -> Cells:
+        return self.by_person.where(self.by_person.person > 0)
+
+    @property
+    def persons(self) -> Array:
+        return self.identified.sizes
+
+    def sample(self, least: int) -> tuple[Array, Array]:
+        """The cells and rows of some persons from all over each cell: twice the least group, if the cell has them."""
+        taken = np.minimum(self.persons, max(2 * least, _SAMPLE_ROWS // self.end))
+        cell = np.repeat(np.arange(self.end), taken)
+        places = self.identified.bounds[cell] + ranks_in(taken) * self.persons[cell] // taken[cell]
+        return cell, self.identified.rows[places]
+
+
+class Layer(msgspec.Struct, frozen=True, dict=True):
+    """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
+
+    Attributes:
+        families: two layers are compared if they have a family in common.
+        unit: the meaning of its counts. `values` are the rows behind a figure about a measure.
+        planes: names the stored array with the cell of each row number, see `packed`.
+        amounts: for a sum, names the stored array with the hash of the value of each row number.
+        totals: for each cell its rows, its count, and the sum of its mixed row numbers, which stands for its rows.
+        sampled: the cells and row numbers of `Cells.sample`.
+        shown: for each cell, whether its exact figure leaves.
+        ranges: the cells that leave as ranges.
+    """
+
+    families: tuple[str, ...]
+    unit: Unit
+    planes: bytes
+    amounts: bytes
+    totals: bytes
+    sampled: bytes
+    shown: bytes
+    ranges: dict[int, Range]
+
+    @property
+    def end(self) -> int:
+        return len(self.shown)
+
+    @cached_property
+    def exact(self) -> Array:
+        return np.frombuffer(self.shown, bool)
+
+    @cached_property
+    def sizes(self) -> Array:
+        return np.frombuffer(self.totals, "<i8")[: self.end]
+
+    @cached_property
+    def counts(self) -> Array:
+        return np.frombuffer(self.totals, "<i8")[self.end : 2 * self.end]
+
+    @cached_property
+    def checksums(self) -> Array:
+        return np.frombuffer(self.totals, "<i8")[2 * self.end :]
+
+    @cached_property
+    def sample(self) -> Array:
+        return np.frombuffer(self.sampled, "<i4").reshape(2, -1)
+
+    def is_comparable(self, other: Layer) -> bool:
+        return not set(self.families).isdisjoint(other.families)
+
+
+def packed(labels: Array, end: int) -> bytes:
+    """The cell of each row number, as one bitmap for each bit of a cell's number."""
+    return b"".join(np.packbits(labels & (1 << bit) > 0).tobytes() for bit in range((end - 1).bit_length()))
+
+
+def unpacked(planes: bytes, end: int, length: int) -> Array:
+    """The cells of the first `length` row numbers."""
+    labels = np.zeros(length, np.min_scalar_type(end))
+    for plane in np.frombuffer(planes, np.uint8).reshape((end - 1).bit_length(), -1)[::-1]:
+        labels += labels
+        labels |= np.unpackbits(plane, count=length)
+    return labels
+
+
+def cells_at(planes: bytes, end: int, numbers: Array) -> Array:
+    """The cells of some row numbers."""
+    bitmaps = np.frombuffer(planes, np.uint8).reshape((end - 1).bit_length(), -1)
+    bits = bitmaps.take(numbers >> 3, axis=1, mode="clip") >> (7 - (numbers & 7)).astype(np.uint8) & 1
+    return (1 << np.arange(len(bitmaps))) @ bits * (numbers < 8 * bitmaps.shape[1])

@@ -1,0 +1,121 @@
+"""Sums and centred squares that do not depend on the order of the rows, and the persons who dominate them."""
+
+from __future__ import annotations
+
+import decimal
+import math
+from fractions import Fraction
+from functools import cached_property
+from typing import Any, Final
+
+import numpy as np
+
+from comity.protocol.pooling.terms import Column
+from comity.steps.pooling.layers import Array, Cells
+
+DOMINANT_PERCENT: Final = 90
+"""The two largest persons of a group hold at most so much of a sum."""
+SUM_DIGITS: Final = 25
+"""Digits of a sum of floats. Pooled variances need the differences of large means."""
+SQUARES_DIGITS: Final = 15
+_LIMB_BITS: Final = 31
+_LIMBS: Final = 4
+
+
+class Measure:
+    """The values of a measure: floats, or integers in units of the last decimal place.
+
+    Attributes:
+        families: the names under which the memory knows the column.
+        hashes: the hash of the value of each row number.
+        is_unusual: if most rows have one value, whether each row has another. A sum is then about those rows.
+    """
+
+    def __init__(self, column: Column, cells: Any, families: tuple[str, ...], hashes: bytes) -> None:
+        self.column, self.families, self.hashes = column, families, hashes
+        self._places = column.places if column.type == "decimal" else 0
+        filled = cells.fill_null(0)
+        self.values: Array
+        if column.type == "decimal":
+            self.values = np.frombuffer(filled.buffers()[1], "<i8")[2 * filled.offset :: 2][: len(filled)].copy()
+        else:
+            self.values = filled.to_numpy()
+        known = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]
+        middle = np.partition(known, len(known) // 2)[len(known) // 2] if len(known) else 0
+        self.is_unusual: Array = self.values != middle if 2 * (known == middle).sum() > len(known) else None
+
+    @cached_property
+    def bins(self) -> Array:
+        """The bin of each row."""
+        edges: list[float] = list(map(float, self.column.edges))
+        if self.column.type != "float":
+            units = (math.ceil(Fraction(edge) * 10**self._places) for edge in self.column.edges)
+            edges = [max(edge, -(2**63)) for edge in units if edge < 2**63]
+        return np.searchsorted(np.array(edges, self.values.dtype), self.values, "right").astype(np.uint16)
+
+    def totals(self, cells: Cells) -> list[Fraction]:
+        values = self.values[cells.rows]
+        if self.column.type == "float":
+            return _float_totals(cells, values)
+        highs, lows = cells.reduce(values >> 32).tolist(), cells.reduce(values & 0xFFFFFFFF).tolist()
+        return [Fraction((high << 32) + low) for high, low in zip(highs, lows, strict=True)]
+
+    def total_text(self, total: Fraction) -> str:
+        if self.column.type == "float":
+            return _rounded(total, SUM_DIGITS)
+        return format(decimal.Decimal(f"{total}e-{self._places}"), "f")
+
+    def squared_deviations(self, cells: Cells, totals: list[Fraction]) -> Array:
+        """The squared deviation of each row from the mean of its cell. The mean is subtracted in two parts."""
+        means = [total / max(1, size) for total, size in zip(totals, cells.sizes.tolist(), strict=True)]
+        values = self.values[cells.rows]
+        coarse = [float(mean) if self.column.type == "float" else int(mean) for mean in means]
+        shifts = cells.spread(np.array(coarse, values.dtype))
+        if self.column.type == "float":
+            shifted = values - shifts
+        else:
+            shifted = ((values >> 1) - (shifts >> 1)) * 2.0 + ((values & 1) - (shifts & 1))
+        fine = [float(mean - Fraction(shift)) for mean, shift in zip(means, coarse, strict=True)]
+        return (shifted - cells.spread(np.array(fine))) ** 2
+
+    def squares_texts(self, cells: Cells, squares: Array) -> list[str]:
+        return [_rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)]
+
+
+def is_dominated(cells: Cells, amounts: Array, *, zeros: bool) -> Array:
+    """For each cell, whether two persons hold too much. Without `zeros`, so does a cell whose amounts are all zero.
+
+    Amounts with signs are tested twice: as they are booked, and after each person's amounts have cancelled out.
+    """
+    persons, amounts = cells.by_person, amounts.astype(float)
+    dominated = np.zeros(cells.end, bool)
+    for signed in (abs(amounts), amounts) if (amounts < 0).any() else (amounts,):
+        held = abs(np.add.reduceat(signed, cells.person_starts))
+        total, largest = persons.reduce(held), persons.reduce(held, np.maximum)
+        is_largest = held == persons.spread(largest)
+        held[is_largest] = 0
+        is_tied = np.bincount(persons.cell[is_largest], minlength=cells.end) > 1
+        second = np.where(is_tied, largest, persons.reduce(held, np.maximum))
+        # The margin keeps rounding, and so the order of the rows, from deciding at exactly the limit.
+        dominated |= 100 * (largest + second) > DOMINANT_PERCENT * total * (1 + 1e-12)
+        if not zeros:
+            dominated |= total == 0
+    return dominated
+
+
+def _float_totals(cells: Cells, values: Array) -> list[Fraction]:
+    """Add floats as integers, down to 124 bits below the largest value of each cell."""
+    _, exponents = np.frexp(cells.reduce(abs(values), np.maximum))
+    rest = np.ldexp(values, cells.spread(-exponents))
+    totals: Array = np.zeros(cells.end, object)
+    for _ in range(_LIMBS):
+        rest *= 2.0**_LIMB_BITS
+        limb = rest.astype(np.int64)
+        rest -= limb
+        totals = (totals << _LIMB_BITS) + cells.reduce(limb).astype(object)
+    units = (Fraction(2) ** (exponent - _LIMBS * _LIMB_BITS) for exponent in exponents.tolist())
+    return [total * unit for total, unit in zip(totals, units, strict=True)]
+
+
+def _rounded(number: Fraction, digits: int) -> str:
+    return str(decimal.Context(prec=digits).divide(number.numerator, number.denominator))

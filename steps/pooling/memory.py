@@ -1,0 +1,286 @@
+"""A site's memory of the rows behind the figures that have left it: one SQLite file, used by one process.
+
+The file holds keyed hashes of values, and which rows were in one group. It is personal data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import hmac
+import os
+import sqlite3
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from msgspec import msgpack
+
+from comity.steps.pooling.differences import Candidate, Comparison, Context
+from comity.steps.pooling.layers import Array, Layer
+from comity.steps.pooling.row_numbers import Ledger
+from comity.steps.tables.pandas_types import pd
+
+MEMORY_BYTES_MAX: Final = 16 * 1024**3
+"""About 20,000 different questions about a million rows."""
+LAYERS_MAX: Final = 100_000
+"""Different figures that have left. A new figure is compared with each of its family, which then takes a minute."""
+HOLD_S: Final = 15 * 86_400
+"""A draft is held a day longer than its question can stay open."""
+_FORMAT: Final = 1
+_SCHEMA: Final = f"""
+PRAGMA page_size = 32768;
+BEGIN;
+CREATE TABLE parts (name BLOB PRIMARY KEY, crc INTEGER NOT NULL, body BLOB NOT NULL);
+CREATE TABLE ledgers (id INTEGER PRIMARY KEY);
+CREATE TABLE layers (id INTEGER PRIMARY KEY, ledger INTEGER NOT NULL, part BLOB NOT NULL, UNIQUE (ledger, part));
+CREATE TABLE holds (name TEXT PRIMARY KEY, since REAL NOT NULL, crc INTEGER NOT NULL, body BLOB NOT NULL);
+CREATE TABLE committed (name TEXT PRIMARY KEY);
+PRAGMA user_version = {_FORMAT};
+COMMIT;
+"""
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen."""
+
+    memory: bytes
+    ledger: int
+    person: int | None
+    least: int
+    latest: int
+    let_go: bool
+    layers: list[Layer]
+    arrays: dict[bytes, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Numbering:
+    """The ledger of a table in a memory, and the places of its columns there. `person` is the place of that column."""
+
+    memory: bytes
+    ledger: int
+    places: dict[str, int]
+    person: int | None
+
+
+class Memory:
+    """An open memory. `name` tells it from every other memory."""
+
+    def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
+        self._database, self.key, self._clock = database, key, clock
+        self._layers: dict[bytes, Layer] = {}
+        self._owners: dict[tuple[int, int | None], tuple[Array, Array]] = {}
+        self.name = b""
+
+    @staticmethod
+    def create(path: Path) -> None:
+        """Write an empty memory, in the place of any file at this path."""
+        for stale in (path, path.with_name(f"{path.name}-journal")):
+            stale.unlink(missing_ok=True)
+        path.touch(0o600, exist_ok=False)
+        with contextlib.closing(sqlite3.connect(path)) as database:
+            database.executescript(f"PRAGMA synchronous = EXTRA; {_SCHEMA}")
+
+    @classmethod
+    def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> Memory | None:
+        """Open and check a memory. None if it is missing, empty or damaged, or was first opened with another key."""
+        with contextlib.suppress(sqlite3.Error, UnicodeDecodeError), contextlib.ExitStack() as cleanup:
+            database = sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False)
+            cleanup.callback(database.close)
+            database.executescript("PRAGMA synchronous = EXTRA; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON")
+            memory = cls(database, key, clock)
+            if memory._is_sound() and memory._accepts_key():
+                cleanup.pop_all()
+                return memory
+        return None
+
+    def close(self) -> None:
+        self._database.close()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the memory has reached a bound. It then answers like a lost memory, and forgets nothing."""
+        pages = self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count")
+        return bool(pages * self._value("PRAGMA page_size") >= MEMORY_BYTES_MAX or self.latest >= LAYERS_MAX)
+
+    @property
+    def latest(self) -> int:
+        return int(self._value("SELECT max(id) FROM layers") or 0)
+
+    def hold(self, name: str, entry: bytes) -> None:
+        """Keep the entry of a draft until it is committed. It influences no other answer."""
+        with self._database:
+            self._drop_old_holds()
+            self._database.execute("REPLACE INTO holds VALUES (?, ?, ?, ?)", (name, self._clock(), zlib.crc32(entry), entry))
+
+    def commit(self, name: str) -> bool:
+        """Remember a held entry, unless it conflicts with one that was committed since its draft.
+
+        Returns whether the answer may leave. A new entry under a committed name is checked and remembered, too.
+        """
+        with self._database:
+            self._drop_old_holds()
+            body = self._value("SELECT body FROM holds WHERE name = ?", name)
+            if body is None:
+                return self._value("SELECT 1 FROM committed WHERE name = ?", name) is not None
+            self._database.execute("DELETE FROM holds WHERE name = ?", (name,))
+            self._database.execute("DELETE FROM committed WHERE name = ?", (name,))
+            if body:
+                entry = msgpack.decode(body, type=Entry)
+                if not self._admits(entry):
+                    return False
+                self._remember(entry)
+            self._database.execute("INSERT INTO committed VALUES (?)", (name,))
+        return True
+
+    def encoded(self, entry: Entry) -> bytes:
+        """An entry with only those arrays that its layers name and that the memory lacks."""
+        names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
+        lacking = (name for name in names if not self._value("SELECT 1 FROM parts WHERE name = ?", name))
+        return msgpack.encode(msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking}))
+
+    def layers(self, ledger: int, after: int = 0) -> list[Layer]:
+        """The layers that have left about a table, in their order."""
+        query = "SELECT part FROM layers WHERE ledger = ? AND id > ? ORDER BY id"
+        names: list[bytes] = [name for (name,) in self._database.execute(query, (ledger, after))]
+        for name in set(names) - self._layers.keys():
+            self._layers[name] = msgpack.decode(self._read(name), type=Layer)
+        return [self._layers[name] for name in names]
+
+    def context(self, entry: Entry) -> Context:
+        """The context in which the layers of an entry are compared."""
+        if (entry.ledger, entry.person) not in self._owners:
+            if entry.person is None:
+                owners = np.arange(1, len(self._read(b"present %d" % entry.ledger)) + 1)
+            else:
+                hashes = self._column(entry.ledger, entry.person)
+                owners = (pd.factorize(hashes)[0] + 1) * (hashes > 0)
+            rows = np.bincount(owners, minlength=1).astype(np.int32)
+            rows[1:] = np.sort(rows[1:])[::-1]
+            self._owners[entry.ledger, entry.person] = owners.astype(np.int32), rows
+        owners, rows = self._owners[entry.ledger, entry.person]
+        usual_rows = int(rows[entry.least :][:1].max(initial=1))
+        width = (entry.least - 1) << (usual_rows - 1).bit_length()
+        reach = int(rows[: entry.least].sum())
+        return Context(entry.least, owners, reach, width, lambda name: entry.arrays.get(name) or self._read(name))
+
+    def number(self, table: str, columns: Mapping[str, Array], person: str) -> tuple[Numbering, Array] | None:
+        """Number the rows of a version, from the hashes of its columns.
+
+        Returns None if figures have left about a table of this name, and its rows cannot be recognised.
+        """
+        ids: list[int] = [number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")]
+        named = [number for number in ids if table in self._names(number)[0]]
+        answered = [number for number in ids if self._value("SELECT 1 FROM layers WHERE ledger = ?", number)]
+        for number in [number for number in named if number in answered] or named or ids:
+            tables, names = self._names(number)
+            hashes = [self._column(number, place) for place in range(len(names))]
+            ledger = Ledger(tables, names, hashes, np.frombuffer(self._read(b"present %d" % number), bool))
+            places = ledger.places(columns)
+            if not named and 2 * len(places) <= min(len(columns), len(names)):
+                continue
+            numbers = ledger.match(columns, places, person)
+            if numbers is not None:
+                break
+        else:
+            if set(named) & set(answered):
+                return None
+            number, ledger, places = max(ids, default=0) + 1, Ledger([], [], [], np.zeros(0, bool)), {}
+            numbers = np.full(len(next(iter(columns.values()))), -1)
+        ledger.update(columns, places, numbers)
+        with self._database:
+            # Drafts about a ledger that this one replaces can no longer be committed.
+            self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in named])
+            self._database.execute("REPLACE INTO ledgers VALUES (?)", (number,))
+            self._write(b"names %d" % number, msgpack.encode([sorted({table, *ledger.tables}), ledger.names]))
+            self._write(b"present %d" % number, ledger.present.tobytes())
+            for place, column in enumerate(ledger.hashes):
+                self._write(b"column %d %d" % (number, place), column.tobytes())
+        self._owners.clear()
+        return Numbering(self.name, number, places, places.get(person)), numbers
+
+    def has_ledger(self, memory: bytes, ledger: int) -> bool:
+        return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))
+
+    def _admits(self, entry: Entry) -> bool:
+        if not self.has_ledger(entry.memory, entry.ledger):
+            return False
+        if self.is_full:
+            return False
+        newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
+        context = self.context(entry)
+        for layer in entry.layers:
+            new = Candidate(layer, context)
+            if any(_clash(new, old) for old in newer if old.is_comparable(layer) if old not in entry.layers):
+                return False
+        return True
+
+    def _remember(self, entry: Entry) -> None:
+        for name, array in entry.arrays.items():
+            self._write(name, array)
+        for body in map(msgpack.encode, entry.layers):
+            name = hashlib.sha256(body).digest()
+            self._write(name, body)
+            self._database.execute("INSERT OR IGNORE INTO layers (ledger, part) VALUES (?, ?)", (entry.ledger, name))
+
+    def _is_sound(self) -> bool:
+        if self._value("PRAGMA user_version") != _FORMAT:
+            return False
+        if self._value("PRAGMA integrity_check") != "ok":
+            return False
+        stored = self._database.execute("SELECT crc, body FROM parts UNION ALL SELECT crc, body FROM holds")
+        return all(isinstance(body, bytes) and zlib.crc32(body) == crc for crc, body in stored)
+
+    def _accepts_key(self) -> bool:
+        with self._database:
+            self._drop_old_holds()
+            if not self._value("SELECT 1 FROM parts"):
+                self._write(b"name", os.urandom(16))
+                self._write(b"key", hmac.digest(self.key, self._read(b"name"), "sha256"))
+        self.name = self._read(b"name")
+        return self._read(b"key") == hmac.digest(self.key, self.name, "sha256")
+
+    def _drop_old_holds(self) -> None:
+        self._database.execute("DELETE FROM holds WHERE since < ?", (self._clock() - HOLD_S,))
+
+    def _names(self, ledger: int) -> tuple[list[str], list[str]]:
+        return msgpack.decode(self._read(b"names %d" % ledger), type=tuple[list[str], list[str]])
+
+    def _column(self, ledger: int, place: int) -> Array:
+        return np.frombuffer(self._read(b"column %d %d" % (ledger, place)), "<u4")
+
+    def _value(self, query: str, *parameters: object) -> Any:
+        row = self._database.execute(query, parameters).fetchone()
+        return None if row is None else row[0]
+
+    def _read(self, name: bytes) -> bytes:
+        row = self._value("SELECT rowid FROM parts WHERE name = ?", name) or 0
+        with self._database.blobopen("parts", "body", row, readonly=True) as blob:
+            return blob.read()
+
+    def _write(self, name: bytes, body: bytes) -> None:
+        self._database.execute("REPLACE INTO parts VALUES (?, ?, ?)", (name, zlib.crc32(body), body))
+
+
+def _clash(new: Candidate, old: Layer) -> bool:
+    """Whether two layers that were drafted without each other cannot both leave."""
+    layer = new.layer
+    conflicts = Comparison(new, old, "earlier").conflicts(layer.exact)
+    if any(layer.exact[list(conflict.cells)].all() for conflict in conflicts):
+        return True
+    if not layer.ranges:
+        return False
+    ours, theirs = (
+        {(side.checksums[cell], side.counts[cell]): bounds[:2] for cell, bounds in side.ranges.items()}
+        for side in (layer, old)
+    )
+    if any(ours[rows] != theirs[rows] for rows in ours.keys() & theirs.keys()):
+        return True
+    reverse = Comparison(Candidate(old, new.context), layer, "earlier")
+    return any(conflict.is_inherited for conflict in reverse.conflicts(old.exact))

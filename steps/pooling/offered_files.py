@@ -1,0 +1,87 @@
+"""Read the CSV or Parquet file of an offer. Cells of CSV stay text, because the terms give the types."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+from comity.steps.tables import csv_cells
+from comity.steps.tables.arrow import Table, written_table
+from comity.steps.tables.csv_written import NOTHING, NUMBERS, uniform_csv
+from comity.steps.tables.formats import CsvSettings, UnwritableError
+from comity.steps.tables.pandas_types import pc
+
+_CURE: Final = "save it as Parquet, or as CSV in UTF-8 with commas, decimal points and the names in the first line"
+_BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
+
+
+def read_offered(path: Path) -> Table:
+    """Read a file as people save it.
+
+    Raises:
+        ConfigError: the file cannot be read, is not a table, or has several readings.
+    """
+    try:
+        data = path.read_bytes()
+        return written_table(data, "parquet") if data.startswith(b"PAR1") else _csv_table(data, CsvSettings())
+    except OSError as exc:
+        raise ConfigError(f"{path} cannot be read: {exc.strerror}. Name a CSV or Parquet file") from exc
+    except UnwritableError as exc:
+        # An offer has none of the settings that the reader suggests.
+        problem = re.sub(r"(:|, or) (for a CSV file, )?set `.*", f": {_CURE}", str(exc))
+        raise ConfigError(f"{path}: {problem}") from None
+
+
+def _csv_table(data: bytes, settings: CsvSettings) -> Table:
+    try:
+        uniform = uniform_csv(data, settings)
+    except UnwritableError as exc:
+        if encoding := re.search(r'`encoding = "([\w-]+)"`', str(exc)):
+            return _csv_table(data, replace(settings, encoding=encoding[1]))
+        if header := re.search(r"does not have the names: set `header = (\d+)`", str(exc)):
+            return _csv_table(data, replace(settings, header=int(header[1])))
+        if "set `decimal" not in str(exc):
+            raise
+        table = _evident_reading(*(_csv_table(data, replace(settings, decimal=sign)) for sign in ".,"))
+        if table is None:
+            raise
+        return table
+    table = written_table(uniform, "csv")
+    if _writes_missing_as_na(data, table):
+        return written_table(_BARE_NA.sub(rb"\1", uniform), "csv")
+    return table
+
+
+def _writes_missing_as_na(data: bytes, table: Table) -> bool:
+    """Whether `NA` without quotes is a missing value, as R writes it. In other files it may be Namibia."""
+    with_na = [column for column in table.columns if pc.any(pc.equal(column, "NA")).as_py()]
+    are_numbers = list(map(csv_cells.seems_typed, with_na))
+    if all(are_numbers) or table.num_columns == 1:
+        return False
+    return any(are_numbers) or (data.startswith(b'"') and b'"NA"' not in data)
+
+
+def _evident_reading(with_point: Table, with_comma: Table) -> Table | None:
+    """The reading with the decimal sign that some column proves, as `1,5` does, unless another column disproves it."""
+    if with_point.equals(with_comma):
+        return with_point
+    proven, is_ambiguous = set[str](), False
+    for by_point, by_comma in zip(with_point.columns, with_comma.columns, strict=True):
+        if not _are_numbers(by_point):
+            proven.update("," if _are_numbers(by_comma) else "")
+        elif by_point.equals(by_comma):
+            proven.update("." if pc.any(pc.match_substring(by_point, ".")).as_py() else "")
+        elif pc.any(pc.match_substring(by_comma, ",")).as_py():
+            proven.add(".")
+        else:
+            is_ambiguous = True
+    if is_ambiguous and len(proven) != 1:
+        return None
+    return with_comma if "," in proven else with_point
+
+
+def _are_numbers(column: Any) -> bool:
+    return bool(pc.all(pc.match_substring_regex(column, f"{NUMBERS['.']}|{NOTHING}")).as_py())

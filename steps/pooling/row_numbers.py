@@ -1,0 +1,168 @@
+"""Give each row of a table the number that it had in earlier versions, by keyed hashes of its values.
+
+Equal rows match first. The other rows match by the columns that have not changed, and last by their person.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+
+from comity.steps.pooling.fitting import as_text, without_placeholders
+from comity.steps.pooling.layers import Array, mixed, starts_of
+from comity.steps.tables.pandas_types import decoded, pa, pc, pd
+
+_HASHED_TOGETHER: Final = 262_144
+_NEARLY_ALL: Final = 0.9
+_REPLACED_MAX: Final = 0.25
+"""If a larger share of the rows has gone and as many are new, they may be the same rows in another form."""
+_ROUNDS: Final = 3
+_SPELLINGS: Final = (
+    (r"^(\d{4}-\d\d-\d\d)[t ]00:00:00(\.0+)?z?$", r"\1"),
+    (r"^(-?\d+)(?:\.0*|(\.\d*[1-9])0+)$", r"\1\2"),
+    (r"^0+(\d+)$", r"\1"),
+)
+"""The ways in which CSV and Parquet write one value differently."""
+
+
+@dataclass(slots=True)
+class Ledger:
+    """All rows that a table has ever had, by their numbers.
+
+    Attributes:
+        tables: the names of the terms under which it was offered.
+        names: the latest name of each column.
+        hashes: for each column, the latest hash in each row.
+        present: whether the latest version has the row.
+    """
+
+    tables: list[str]
+    names: list[str]
+    hashes: list[Array]
+    present: Array
+
+    def places(self, columns: Mapping[str, Array]) -> dict[str, int]:
+        """The place of each known column: by its name, or by its values if it was renamed."""
+        places = {name: self.names.index(name) for name in columns if name in self.names}
+        renamed = [
+            (_overlap(columns[name], hashes[self.present]), name, place)
+            for name in columns.keys() - places.keys()
+            for place, hashes in enumerate(self.hashes)
+            if place not in places.values()
+        ]
+        for overlap, name, place in sorted(renamed, reverse=True):
+            is_free = name not in places and place not in places.values()
+            if is_free and overlap >= _NEARLY_ALL:
+                places[name] = place
+        return places
+
+    def match(self, columns: Mapping[str, Array], places: Mapping[str, int], person: str) -> Array | None:
+        """The number of each row, or -1 for a new row. None if the rows cannot be recognised."""
+        new = {name: columns[name] for name in places}
+        old = {name: self.hashes[place] for name, place in places.items()}
+        has_persons = person in new and 2 * _overlap(np.unique(new[person]), np.unique(old[person])) >= 1
+        if not has_persons and 2 * len(places) <= min(len(columns), len(self.names)):
+            return None
+        numbers = np.full(len(next(iter(new.values()))), -1)
+        rows, free = np.arange(len(numbers)), np.argsort(~self.present, kind="stable")
+        for turn in range(_ROUNDS + 2):
+            if not min(len(rows), len(free)):
+                break
+            ours, theirs = _salted(new, rows), _salted(old, free)
+            if turn == 0:
+                names = list(new)
+            elif turn <= _ROUNDS:
+                names = _unchanged(ours, theirs, person, has_persons=has_persons)
+            else:
+                names = [person] if has_persons else []
+            if names:
+                partners = pd.Index(_occurrences(theirs, names)).get_indexer(_occurrences(ours, names))
+                numbers[rows[partners >= 0]] = free[partners[partners >= 0]]
+                rows, free = rows[partners < 0], np.delete(free, partners[partners >= 0])
+        replaced = min(len(rows), self.present[free].sum())
+        is_recognised = has_persons or replaced <= _REPLACED_MAX * min(len(numbers), self.present.sum())
+        return numbers if is_recognised else None
+
+    def update(self, columns: Mapping[str, Array], places: dict[str, int], numbers: Array) -> None:
+        """Take in a version. New rows get their numbers in `numbers`, and new columns their places in `places`."""
+        known, added = len(self.present), int((numbers < 0).sum())
+        numbers[numbers < 0] = np.arange(known, known + added)
+        self.present = np.zeros(known + added, bool)
+        self.present[numbers] = True
+        self.hashes = [np.pad(hashes, (0, added)) for hashes in self.hashes]
+        for name, hashes in columns.items():
+            if places.setdefault(name, len(self.names)) == len(self.names):
+                self.names.append(name)
+                self.hashes.append(np.zeros(known + added, "<u4"))
+            self.names[places[name]] = name
+            self.hashes[places[name]][numbers] = hashes
+
+
+def value_hashes(cells: Any, key: bytes) -> Array:
+    """32 bits of SipHash for each value, whatever type it is stored in. Only a missing value has 0."""
+    encoded = pc.dictionary_encode(decoded(cells).combine_chunks(), null_encoding="encode")
+    hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
+    hashes = np.zeros(len(encoded.dictionary), "<u4")
+    for start in range(0, len(hashes), _HASHED_TOGETHER):
+        texts = pc.utf8_lower(without_placeholders(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER))))
+        for spelling, plain in _SPELLINGS:
+            texts = pc.replace_substring_regex(texts, spelling, plain)
+        objects = texts.fill_null("").to_numpy(zero_copy_only=False)
+        part = np.maximum(pd.util.hash_array(objects, hash_key=hash_key, categorize=False).astype("<u4"), 1)
+        hashes[start : start + len(part)] = part * texts.is_valid().cast(pa.uint8()).to_numpy()
+    return hashes[encoded.indices.to_numpy()]
+
+
+def _salted(columns: Mapping[str, Array], rows: Array) -> dict[str, Array]:
+    """Hashes that differ from column to column, so that their sum stands for a row."""
+    return {
+        name: mixed(hashes[rows].astype(np.uint64) + np.uint64(place << 32))
+        for place, (name, hashes) in enumerate(columns.items())
+    }
+
+
+def _keys(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
+    return sum(columns[name] for name in names)
+
+
+def _occurrences(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
+    """A key for each row. Duplicates are told apart by counting them."""
+    keys = _keys(columns, names)
+    order = np.argsort(keys, kind="stable")
+    starts = starts_of(keys[order])
+    keys[order] += (np.arange(len(keys)) - np.repeat(starts, np.diff(starts, append=len(keys)))).astype(np.uint64)
+    return keys
+
+
+def _overlap(ours: Array, theirs: Array) -> float:
+    """The share of the shorter array's values that have a partner of their own in the other."""
+    (left, left_counts), (right, right_counts) = (np.unique(keys, return_counts=True) for keys in (ours, theirs))
+    _, in_left, in_right = np.intersect1d(left, right, assume_unique=True, return_indices=True)
+    partners = np.minimum(left_counts[in_left], right_counts[in_right]).sum()
+    return float(partners / max(1, min(len(ours), len(theirs))))
+
+
+def _unchanged(ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool) -> list[str]:
+    """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""
+
+    def overlap(names: Sequence[str]) -> float:
+        return _overlap(_keys(ours, names), _keys(theirs, names)) if names else 0
+
+    ordered = sorted(ours, key=lambda name: (name != person, -len(pd.unique(ours[name]))))
+    all_but_one = [[name for name in ordered if name != changed] for changed in ordered if changed != person]
+    chosen = max(all_but_one, key=overlap, default=list[str]())
+    if overlap(chosen) >= _NEARLY_ALL:
+        return chosen
+    chosen = [person] if has_persons else []
+    needed = (overlap(chosen) if chosen else 1) / 2
+    for name in ordered[len(chosen) :]:
+        if overlap([*chosen, name]) > needed:
+            chosen.append(name)
+    if has_persons or not chosen:
+        return chosen
+    keys = _keys(ours, chosen)
+    return chosen if len(pd.unique(keys)) >= _NEARLY_ALL * len(keys) else []

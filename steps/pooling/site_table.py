@@ -1,0 +1,150 @@
+"""A site's table, prepared once for many questions: fitted to the terms, ordered by person, and with numbered rows."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+import duckdb
+import numpy as np
+from msgspec.structs import replace
+
+from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
+from comity.protocol.pooling.terms import Terms
+from comity.steps.pooling.fitting import fit, site_name
+from comity.steps.pooling.layers import Array, Cells, mixed
+from comity.steps.pooling.measures import Measure
+from comity.steps.pooling.memory import Memory, Numbering
+from comity.steps.pooling.row_numbers import value_hashes
+from comity.steps.tables.arrow import Table, without_views
+from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.pandas_types import pa, pc, pd
+
+OTHER_COLUMNS_MAX: Final = 16
+"""Columns outside of the terms that help to recognise a row. Each costs the memory four bytes a row."""
+_SETTINGS: Final[dict[str, Any]] = {
+    "temp_directory": "",
+    "threads": 1,
+    "autoinstall_known_extensions": False,
+    "autoload_known_extensions": False,
+    "python_enable_replacements": False,
+}
+
+
+class SiteTable:
+    """The rows of `kept`, which a permit has made of the rows of `source` at `positions`.
+
+    Persons and the identity of rows come from `source`. Keys and measures come from `kept`.
+
+    Attributes:
+        misfits: a sentence for the operator about each column that questions cannot use.
+        is_unrecognised: figures have left about an earlier version whose rows cannot be matched with these rows.
+            The table then answers as if the memory were lost.
+    """
+
+    def __init__(
+        self,
+        source: Table,
+        kept: Table,
+        positions: Any,
+        terms: Terms,
+        columns: Mapping[str, str],
+        values: Mapping[str, Mapping[str, str]],
+        memory: Memory | None,
+    ) -> None:
+        fitted = fit(kept, replace(terms, person=None), columns, values)
+        self.terms, self.misfits, self.rows = terms, fitted.misfits, len(positions)
+        places = np.asarray(positions, np.int64)
+        person, ids = places + 1, None
+        if terms.person:
+            identified = fit(source, replace(terms, columns=()), columns, values)
+            self.misfits.update(identified.misfits)
+            person = np.zeros(self.rows, int)
+            if identified.sources:
+                ids = identified.table.column(0)
+                person = pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1
+        self.persons = int(np.count_nonzero(np.bincount(person)[1:]))
+        self.numbering: Numbering | None = None
+        self.is_unrecognised = False
+        numbers = places
+        if memory and self.persons and not memory.is_full:
+            numbers = self._numbered(source, ids, columns, memory)[places]
+        # A person's rows are shuffled, so that a sample of first rows is not one of early rows.
+        order = np.argsort(person.astype(np.int64) << 32 | mixed(numbers).astype(np.uint32))
+        self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
+        self.mixed_numbers = mixed(self.numbers).view(np.int64)
+        self.filled: dict[str, Array] = {}
+        self.measures: dict[str, Measure] = {}
+        self._keys: dict[str, Any] = {}
+        for column in (column for column in terms.columns if column.name in fitted.sources):
+            cells = fitted.table.column(column.name).take(order).combine_chunks()
+            self.filled[column.name] = cells.is_valid().to_numpy(zero_copy_only=False)
+            if column.key:
+                self._keys[column.name] = pc.dictionary_encode(cells, null_encoding="encode")
+            if column.measure and memory and self.numbering:
+                hashes = np.zeros(self.numbers.max() + 1, "<u4")
+                hashes[self.numbers] = value_hashes(pa.chunked_array([cells]), memory.key)
+                place = self.numbering.places.get(fitted.sources[column.name])
+                families = (f"column {place}", f"measure {column.name.casefold()}")
+                self.measures[column.name] = Measure(column, cells, families, hashes.tobytes())
+        self._database = duckdb.connect(config=_SETTINGS)
+        self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
+
+    def _numbered(self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory) -> Array:
+        offered = [name for column in self.terms.names if (name := site_name(source, column, columns))]
+        # pandas and R write the positions of rows into such columns. A position does not identify a row.
+        others = [name for name in source.column_names if not name.startswith(("Unnamed: ", "__index_level_"))]
+        others = [name for name in others if name not in offered][:OTHER_COLUMNS_MAX]
+        person = "" if ids is None else offered[0]
+        hashes: dict[str, Array] = {}
+        for name in (*offered, *others):
+            # Nested and binary values have no text.
+            with contextlib.suppress(pa.ArrowException, KeyError):
+                cells = ids if name == person else without_views(source.select([name])).column(0)
+                hashes[name] = value_hashes(cells, memory.key)
+        numbered = memory.number(self.terms.name, hashes, person) if hashes else None
+        self.is_unrecognised = numbered is None
+        self.numbering, numbers = numbered or (None, np.arange(source.num_rows))
+        return numbers
+
+    def grouped(self, plan: Plan) -> tuple[Cells, list[Any]]:
+        """The rows that pass a plan's filter in their groups, and for each part of a group its text in each row.
+
+        The groups are ordered by their texts, with missing values last.
+        """
+        rows = np.arange(self.rows)
+        if plan.where:
+            passes, places = self._evaluated(f"coalesce(({plan.where}), false)")
+            rows = np.flatnonzero(passes.to_numpy(zero_copy_only=False)[places])
+        cell, end, texts = np.zeros(len(rows), np.int64), 1, list[Any]()
+        for group in plan.groups:
+            labels, places = self._evaluated(f"CAST(({group.sql}) AS VARCHAR)")
+            ranks = pc.rank(labels, tiebreaker="dense").to_numpy().astype(np.int32) - 1
+            width = int(ranks.max(initial=0)) + 1
+            cell *= width
+            cell += ranks.take(places[rows])
+            end *= width
+            if end > GROUPS_MAX:
+                cell, distinct = pd.factorize(cell, sort=True)
+                end = len(distinct)
+            texts.append(pa.DictionaryArray.from_arrays(places, labels, safe=False))
+        return Cells.ordered(rows, cell + 1, self.person[rows], end + 1), texts
+
+    def _evaluated(self, sql: str) -> tuple[Any, Array]:
+        """The results of an expression, and for each row the place of its result."""
+        keys = {name: cells for name, cells in self._keys.items() if quoted(name) in sql}
+        if len(keys) > 1:
+            arguments = {name: cells.dictionary_decode() for name, cells in keys.items()}
+            places = np.arange(self.rows)
+        elif keys:
+            ((name, cells),) = keys.items()
+            arguments, places = {name: cells.dictionary}, cells.indices.to_numpy()
+        else:
+            arguments, places = {"_": pa.array([0])}, np.zeros(self.rows, np.int32)
+        try:
+            results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
+        except (duckdb.Error, pa.ArrowException, OSError):
+            # DuckDB's message may quote a value.
+            raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
+        return results.column(0).combine_chunks(), places
