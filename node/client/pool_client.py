@@ -28,7 +28,7 @@ from comity.protocol.pooling.figure_tables import FigureTable
 from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
 
-READ_S: Final = 3_600.0
+READ_S: Final = 600.0
 """The time in which a site reads an offered table."""
 PARTNERS_S: Final = 60.0
 """The time in which the node asks partners for an answer or for records."""
