@@ -126,7 +126,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
 def _answer(records: _Records, site: str, file: FiguresFile) -> Answer:
     question = records.question
     made, intent = records.version(site, ANSWERS)
-    offer = records.get(offer_named(intent.run.job), Offer)
+    offer = records.get(offer_named(intent.code.revision), Offer)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )

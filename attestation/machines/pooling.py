@@ -65,7 +65,7 @@ def question_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Aske
 def offer_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Offered | None:
     """The offer under which an answer was made; None for any other version."""
     intent = holdings.get(made.body.intent, Intent) if is_answer(made.body.asset) else None
-    return holdings.get(offer_named(intent.body.run.job), Offer) if intent is not None else None
+    return holdings.get(offer_named(intent.body.code.revision), Offer) if intent is not None else None
 
 
 def approvals_under(holdings: Holdings, offer: Offered | None) -> tuple[str, ...]:

@@ -61,10 +61,10 @@ def _make_folder(folder: Path) -> None:
 
 def _write(path: Path, value: object) -> None:
     _make_folder(path.parent)
-    write_file(path, msgspec.json.encode(value))
+    write_file(path, msgspec.msgpack.encode(value))
 
 
 def _read(path: Path, form: type[T]) -> T | None:
     with suppress(ConfigError, msgspec.DecodeError):
-        return msgspec.json.decode(read_file(path, FILE_BYTES_MAX)[0], type=form)
+        return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=form)
     return None

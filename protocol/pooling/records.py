@@ -1,7 +1,7 @@
 """Offers and questions, and the names by which the records of steps refer to them.
 
-The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. The job of
-an answer's intent is the id of the offer.
+The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. An answer's
+intent also has, as the revision of its code, the id of the offer.
 """
 
 from __future__ import annotations
@@ -89,5 +89,5 @@ def is_for_questions(pattern: str) -> bool:
     return pattern.split("/")[1:2] in ([ANSWERS], [POOLED])
 
 
-def offer_named(job: str) -> bytes | None:
-    return bytes.fromhex(job) if re.fullmatch("[0-9a-f]{64}", job) else None
+def offer_named(revision: str) -> bytes | None:
+    return bytes.fromhex(revision) if re.fullmatch("[0-9a-f]{64}", revision) else None

@@ -294,8 +294,9 @@ def _begun(
     """Have the step decided that reads the answers, and begin it."""
     outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if wish.table is not None:
+        empty = Answer(compiled.plan, compiled.terms.least_group, ())
         names, used = (
-            result_table(compiled, {}, by_site=wish.by_site).table.column_names,
+            result_table(compiled, dict.fromkeys(answered, empty), by_site=wish.by_site).table.column_names,
             compiled.plan.columns,
         )
         # A column under another name may be computed from any column of the question.

@@ -39,7 +39,7 @@ from comity.node.client.runner_forms import (
 from comity.protocol.errors import ConfigError
 from comity.protocol.extracts import extract_of
 from comity.protocol.identifiers import member_of
-from comity.protocol.pooling.figures import ANSWER_TYPE, PADDED_SIZE, QuestionError
+from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, QuestionError
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.runner import Runner, main
@@ -62,7 +62,6 @@ TABLES_KEPT: Final = 4
 """Offered tables that stay in memory: those that were used last."""
 NICENESS: Final = 5
 """The node's votes come before the figures."""
-EXTRACT_TYPE: Final = "application/vnd.apache.arrow.stream"
 _POSITION: Final = "comity_row_position"
 
 
@@ -148,10 +147,8 @@ class SiteRunner(Runner):
             raise QuestionError(f"it does not offer the column {name}")
         output = recording.output_form(job.asset, ANSWER_TYPE, plan, data.form.columns if data.table else {})
         run = f"{job.question[:16]}-{job.generation}"
-        course = self._begun(
-            data,
-            StepForm(ORCHESTRATOR, run, "answer", job.offer, job.question, [output], purpose=job.purpose),
-        )
+        form = StepForm(ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose)
+        course = self._begun(data, replace(form, revision=job.offer, configuration=job.offer))
         table, memory = self._table(course, data), self._memory(data)
         for name in table.misfits.keys() & {data.terms.person, *plan.columns}:
             raise ConfigError(table.misfits[str(name)])
@@ -196,9 +193,9 @@ class SiteRunner(Runner):
             raise asking.not_permitted(step.step, answer, asking.FIRST_WAIT_S, "Then it can go on.")
         if causes := [cause for output in answer.left_out for cause in output.causes]:
             raise StepRefused(f"step {step.step} is refused: {asking.listed(causes)}", causes, answer)
-        assets = {output.asset for output in form.outputs}
+        assets = {output.asset for output in step.outputs}
         course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
-        for asset in assets:
+        for asset in assets - {extract.asset}:
             met = course.permitted(extract.asset, "").obligations
             recording.require_whole(course, course.permitted(asset, ""), met)
         if course.has_permit:
@@ -272,7 +269,8 @@ class SiteRunner(Runner):
 
 
 def _extract(data: OfferedData) -> str:
-    return extract_of(member_of(data.asset), data.asset)
+    """The name of the extract. No step has applied any rule to a file, so the members decide as on the asset itself."""
+    return data.asset if data.table is None else extract_of(member_of(data.asset), data.asset)
 
 
 def _digest_of(table: Any) -> str:

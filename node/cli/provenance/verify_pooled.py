@@ -46,7 +46,7 @@ def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
         *(Verbatim(f"| {line}") for line in question.body.sql.splitlines()),
         f"These sites signed their answers, each under its offer and a permit: {', '.join(pooled.sites)}.",
     )
-    say_members_changed(out, records.members_changed)
+    say_members_changed(out, records)
     if absent := [site for site in question.body.sites if site not in pooled.sites]:
         out.print(f"These sites were asked, and are not in the result: {', '.join(absent)}.")
     if pooled.plan.where:

@@ -40,6 +40,7 @@ from comity.protocol.execution import Actuation, Start
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import OwnerPolicy, Policy
 from comity.protocol.outcome import Obligation
+from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.value_obligations import LISTS, PERIOD, WITHOUT_LISTED, period_of
 from comity.protocol.verified import VerifiedRecord, only
 
@@ -186,10 +187,14 @@ def _add_filtered(core: Core, known: _Known, listed: _List, row: Filed) -> None:
     made, header = (row.read(Actuation), row.read_header()) if is_own else (None, None)
     if made is None or header is None or header.governance is None:
         return
-    if source_of(made.asset) or (header.outcome == "promoted" and not _is_old(core, row.id)):
+    if _is_extract(made) or (header.outcome == "promoted" and not _is_old(core, row.id)):
         for term in _naming(core, header.governance.restrictions, listed):
             days = period_of(term.code, term.parameters)
             known.filtered[listed, term.code, header.realm].add(_Filtered(core, row.id, made.asset, days))
+
+
+def _is_extract(made: Actuation) -> bool:
+    return bool(source_of(made.asset)) or made.content.media_type == EXTRACT_TYPE
 
 
 def _is_old(core: Core, version: bytes) -> bool:
@@ -349,9 +354,9 @@ def _goes_on(filtered: _Filtered) -> bool:
 
 
 def _versions_behind(filtered: _Filtered) -> Iterator[_Held]:
-    """The version itself, or the version that an agent has made from an extract."""
+    """The version itself, or the version that an agent or a site has made from an extract."""
     core, made = filtered.core, filtered.core.holdings.get(filtered.id, Actuation)
-    if made is not None and not source_of(filtered.asset):
+    if made is not None and not _is_extract(made.body):
         yield core, made
     elif made is not None and (run := run_behind(core, made.body).run):
         # The node forgets requests before it forgets records. Then the run of the intent is all that is left.

@@ -1,0 +1,289 @@
+"""Offers, questions, officers and proofs, between three running nodes. Each test has a table of its own."""
+
+import msgspec
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+from comity.node.client import NodeError, ReleaseForm, pool_client
+from comity.node.client.pool_forms import CollectForm, QuestionForm
+from comity.node.pooling import asking
+from comity.protocol.execution import Actuation
+from comity.protocol.pooling.figures import PADDED_SIZE
+from comity.protocol.pooling.files import FiguresFile, read_proof
+from comity.protocol.pooling.records import Question
+from comity.protocol.records import decode_body
+from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
+from scripted import copy
+from studies import INSTITUTE, NORTH, SOUTH, eventually, studies
+
+pytestmark = pytest.mark.xdist_group("pooled_queries")
+TABLES = [f"visits_{number}" for number in range(20)]
+WAITS = 75
+
+
+@pytest.fixture(scope="module")
+def members():
+    checked = TERMS.format("checked") + f'approval = "officer"\naskers = ["{INSTITUTE}"]\n'
+    with studies() as here:
+        yield study(here, terms(*TABLES) + checked)
+
+
+@pytest.fixture
+def table(members):
+    return TABLES.pop()
+
+
+@pytest.fixture(scope="module")
+def pooled(members):
+    """A question that both clinics have answered: its table, the result, and the file of the proof."""
+    (institute, north, south), table = members, TABLES.pop()
+    offer(north, institute, table, visits(east=40, icu=30, burns=2))
+    offer(south, institute, table, visits(east=20, icu=4, burns=3))
+    proof = institute.home.parent / "wards.proof"
+    return table, institute.comity("pool", WARDS.format(table), "--proof", proof), proof
+
+
+def test_a_small_group_stays_and_the_count_is_a_range(pooled):
+    east, icu = pooled[1]["rows"]
+    assert (east["ward"], east["patients"], east["days"], east["sites"], east["exact"]) == (
+        "east",
+        60,
+        5.5,
+        2,
+        True,
+    )
+    assert (icu["patients"], icu["patients_low"], icu["patients_high"], icu["exact"]) == (None, 30, 34, False)
+
+
+def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
+    left, stayed = (
+        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("These figures stay here")
+    )
+    assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
+
+
+def test_the_records_tell_nothing_of_the_table(members, pooled):
+    records = members[0].records("study")
+    versions = [decode_body(record, Actuation) for record in members[1].records("home", "actuation")]
+    assert {(made.content.size, made.content.rows, made.content.salted) for made in versions} == {
+        (PADDED_SIZE, 0, True)
+    }
+    assert {made.metering.duration_ms for made in versions} == {0}
+    of_north = b"".join(record.encoded() for record in records if record.header.member == NORTH)
+    assert [
+        word for word in (b"secret_note", b"zq-", b"burns", b".csv", b"_extracts") if word in of_north
+    ] == []
+    assert b"burns" not in pooled[2].read_bytes()
+
+
+def test_a_stranger_pools_the_answers_again(members, pooled):
+    verify = ("verify", pooled[2], "--roots", roots(members[0]))
+    verified = command_line.comity(*verify, "--json").json
+    assert (verified["level"], verified["sites"], verified["version"]) == (
+        "re-judged",
+        [NORTH, SOUTH],
+        pooled[1]["version"],
+    )
+    assert "30 to 34" in command_line.comity(*verify).output
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (lambda north, south: {"answers": {NORTH: north}}, "made from other answers"),
+        (lambda north, south: {"answers": {NORTH: south, SOUTH: north}}, "not the one that it has signed"),
+        (
+            lambda north, south: {
+                "answers": {NORTH: FiguresFile(north.content.replace(b"40", b"41"), north.salt), SOUTH: south}
+            },
+            "not the one that it has signed",
+        ),
+        (lambda north, south: {"salt": bytes(32)}, "other figures than the asker has recorded"),
+        (lambda north, south: {"missing": (INSTITUTE,)}, "not asked"),
+    ],
+)
+def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
+    proof = read_proof(pooled[2].read_bytes())
+    (tmp_path / "proof").write_bytes(
+        msgspec.structs.replace(proof, **change(*proof.answers.values())).written()
+    )
+    assert (
+        words
+        in command_line.comity("verify", tmp_path / "proof", "--roots", roots(members[0]), status=1).errors
+    )
+
+
+def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, tmp_path):
+    place = {"home": members[0].home, "store": tmp_path}
+    frame = comity.pool(WARDS.format(pooled[0]), asset="wards", by_site=True, **place)
+    assert frame.attrs["question"] == pooled[1]["question"]
+    assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
+    copy("wards", "paper", **place)
+    assert members[0].version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+
+
+def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
+    institute, sql = members[0], WARDS.format(pooled[0])
+    assert (
+        institute.comity("pool", sql, "--sites", NORTH, "--out", tmp_path / "a.csv")["question"]
+        == pooled[1]["question"]
+    )
+    assert list(pd.read_csv(tmp_path / "a.csv").patients) == [40, 30]
+    before = len(institute.records("study", "question"))
+    assert "Each site would run" in institute.says("pool", TOTAL.format(pooled[0]), "--explain")
+    assert "nothing was sent" in institute.says("pool", f"SELECT max(days) FROM {pooled[0]}", status=2)
+    assert len(institute.records("study", "question")) == before
+
+
+def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypatch):
+    (institute, north, south), question = members, pooled[1]["question"]
+    assert pool_client.collect(institute.bridge, CollectForm(question, NORTH)).file is None
+    other = institute.step("unrelated").intent
+    assert pool_client.collect(institute.bridge, CollectForm(question, NORTH, other)).file is None
+    assert not north.bridge.releasable(ReleaseForm(asked(north, pooled[0])["answer"], SOUTH)).allowed
+    with pytest.raises(NodeError, match="has asked no question"):
+        pool_client.collect(south.bridge, CollectForm(question, NORTH))
+    monkeypatch.setattr(
+        asking, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), Question)
+    )
+    assert pool_client.collect(south.bridge, CollectForm(question, NORTH)).state == "declined"
+
+
+def test_a_site_compiles_the_question_itself(members, pooled):
+    question = pool_client.ask(
+        members[0].bridge, QuestionForm(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
+    )
+    eventually(
+        lambda: (
+            pool_client.collect(members[0].bridge, CollectForm(question.question, NORTH)).state == "declined"
+        )
+    )
+
+
+def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
+    institute, north, _ = members
+    own = visits(east=20).drop(columns="age").rename(columns={"days": "Tage"}).replace({"female": "F"})
+    own.to_csv(file := tmp_path / "own.csv", index=False)
+    told = north.says("offer", file, "--as", table, status=1)
+    assert all(flag in told for flag in ("--value sex:F=female", "--without age", "--column days="))
+    offer(
+        north, institute, table, file, "--value", "sex:F=female", "--without", "age", "--column", "days=Tage"
+    )
+    by_sex = f"SELECT sex, count(*) AS visits FROM {table} GROUP BY 1"
+    assert [(row["sex"], row["visits"]) for row in institute.comity("pool", by_sex)["rows"]] == [
+        ("female", 20),
+        ("male", 20),
+    ]
+    assert "does not offer the column age" in institute.says(
+        "pool", by_sex.replace("sex", "age"), status=WAITS
+    )
+
+    own.replace({"male": "zq-new"}).to_csv(file, index=False)
+    assert "zq-new" in north.says("offer")
+    told = institute.says("pool", by_sex, status=WAITS)
+    assert (f"{NORTH} has declined" in told, "zq-new" in told) == (True, False)
+
+
+def test_a_site_is_stricter_and_withdraws(members, table):
+    institute, north, south = members
+    offer(south, institute, table, visits(east=10))
+    file = offer(
+        north,
+        institute,
+        table,
+        visits(east=20, icu=9),
+        "--least-group",
+        10,
+        "--per-day",
+        1,
+        "--asker",
+        INSTITUTE,
+    )
+    assert "only be stricter" in north.says("offer", file, "--as", table, "--least-group", 3, status=1)
+    result = institute.comity("pool", WARDS.format(table))
+    assert [row["ward"] for row in result["rows"]] == ["east"]
+    assert "limit of questions" in institute.says("pool", TOTAL.format(table), status=WAITS)
+    eventually(
+        lambda: f"its offer is not for {SOUTH}" in south.says("pool", TOTAL.format(table), status=None)
+    )
+    assert south.comity("pool", TOTAL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
+    north.comity("offer", "--withdraw", table)
+    assert pool_client.collect(institute.bridge, CollectForm(result["question"], NORTH)).state == "declined"
+
+
+def test_an_answer_waits_for_its_officer(members, table):
+    institute, north, south = members
+    file = offer(north, institute, table, visits(east=40, icu=2), "--approval", "officer")
+    offer(south, institute, table, visits(east=20))
+    sql, person = WARDS.format(table), officer(north)
+    assert institute.comity("pool", sql, status=WAITS)["sites"] == {NORTH: "waits", SOUTH: "answered"}
+    (row,) = institute.comity("pool", sql, "--partial")["rows"]
+    assert (row["patients"], row["patients_low"], row["patients_high"], row["exact"]) == (
+        None,
+        20,
+        None,
+        False,
+    )
+
+    answer = asked(north, table)
+    assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
+    with pytest.raises(NodeError, match="has not left"):
+        pool_client.figures(north.reader(), answer["answer"])
+    (part,) = north.comity("release", "show", answer["answer_asset"], *person)["parts"]
+    assert [row[:2] for row in part["rows"]] == [["east", "40"]]
+    # New rows do not replace the answer that the officer has seen.
+    visits(east=50).to_csv(file, index=False)
+    north.comity("release", "approve", answer["answer_asset"], "--to", INSTITUTE, "--yes", *person)
+    assert institute.comity("pool", sql)["rows"][0]["patients"] == 60
+    assert institute.comity("pool", sql, status=WAITS)["sites"][NORTH] == "waits"
+
+
+def test_a_decline_stands(members):
+    institute, north, south = members
+    file, sql = offer(north, institute, "checked", visits(east=40)), TOTAL.format("checked")
+    institute.comity("pool", sql, status=WAITS)
+    assert f"let only {INSTITUTE} ask" in south.says("pool", sql, status=1)
+    north.comity(
+        "release",
+        "decline",
+        asked(north, "checked")["answer_asset"],
+        "--reason",
+        "zq",
+        "--yes",
+        *officer(north),
+    )
+    visits(east=50).to_csv(file, index=False)
+    offer(north, institute, "checked", file)
+    told = institute.says("pool", sql, status=WAITS)
+    assert (f"{NORTH} has declined" in told, "zq" in told) == (True, False)
+
+
+def test_two_approved_answers_are_compared_when_they_leave(members, table):
+    institute, north, _ = members
+    offer(north, institute, table, visits(east=40, icu=1), "--approval", "officer")
+    questions, person = (TOTAL.format(table), TOTAL.format(table) + " WHERE ward = 'east'"), officer(north)
+    for sql in questions:
+        institute.comity("pool", sql, status=WAITS)
+    for question in north.comity("offer")["questions"]:
+        if question["table"] == table:
+            north.comity("release", "approve", question["answer_asset"], "--to", INSTITUTE, "--yes", *person)
+    assert institute.comity("pool", questions[0])["rows"][0]["patients"] == 41
+    assert institute.comity("pool", questions[1], status=WAITS)["sites"] == {NORTH: "waits"}
+
+
+def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members, table):
+    institute, north, _ = members
+    offer(north, institute, table, visits(east=40))
+    sql = TOTAL.format(table)
+    assert institute.comity("pool", sql)["rows"][0]["patients"] == 40
+    north.comity("offer", "--withdraw", table)
+    offer(north, institute, table, visits(east=41))
+    result = institute.comity("pool", sql)
+    assert (result["rows"][0]["patients"], result["rows"][0]["days"]) == (None, None)
+    assert "earlier question" in str(result["notes"])
+    let_go = ("offer", "--let-go", result["question"])
+    assert "may approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
+    north.comity(*let_go, *officer(north))
+    assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
