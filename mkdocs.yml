@@ -56,6 +56,8 @@ nav:
       - Join with files: join.md
       - Change a coalition: change-coalition.md
       - Share data: share-data.md
+      - Ask all sites: pool.md
+      - Offer a table: offer.md
       - Seal data: sealing.md
       - Combine coalitions: recognition.md
   - People and agents:
@@ -128,5 +130,6 @@ nav:
           - spec/report.md
           - spec/peer.md
           - spec/sealing.md
+          - spec/pooling.md
           - spec/invitations.md
           - spec/rationale.md

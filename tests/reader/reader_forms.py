@@ -120,6 +120,7 @@ GRAMMARS = {
     "code": "[a-z][a-z0-9_]{0,63}",
     "class": f"{SEGMENT}(?:/{SEGMENT})*",
     "realm": f"production|preview/{SEGMENT}",
+    "decimal": r"-?[0-9]{1,28}(?:\.[0-9]{1,18})?",
     "suite": "[a-z0-9][a-z0-9+-]{0,31}",
 }
 INTEGERS = {
@@ -135,6 +136,8 @@ UNSHOWN = re.compile(
 STRINGS = {
     "short": (0, 255),
     "column": (1, 4_096),
+    "name": (1, 4_096),
+    "sql": (1, 20_000),
     "text": (0, STRING_BYTES_MAX),
     "rules": (0, OWNER_RULES_BYTES_MAX),
 }
@@ -168,7 +171,14 @@ FORM_TABLES = """
     AuthorityClass: name:class weight:ppm issuers?:member[0-13] within?:class
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
-        releases?:Release[0-256] sealed?:class[0-256] recognises?:Recognition[0-32]
+        releases?:Release[0-256] sealed?:class[0-256] recognises?:Recognition[0-32] tables?:Terms[0-64]
+    Terms: name:code columns:Column[1-10000] person?:name least_group?:5-1000000 askers?:member[0-13]
+        approval?:class zeros?:boolean questions_per_day?:1-1000000
+    Column: name:name type:=boolean|date|decimal|float|integer|text key?:boolean measure?:boolean places?:0-9
+        values?:name[0-20000] edges?:decimal[0-256]
+    Offer: table:code terms:digest not_after:time least_group:5-1000000 questions_per_day:1-1000000 memory:digest
+        askers?:member[0-13] approval?:class lacks?:name[0-10000] forgets?:boolean
+    Question: table:code terms:digest sql:sql purpose:code credential:digest sites:member[1-13] not_after:time
     Recognition: coalition:digest epoch_number:natural epoch:digest name:short made:time tier?:tier
         classes?:classes{0-1024} not_after?:time
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
@@ -275,6 +285,8 @@ KINDS = {
     reference_values organization kept ReferenceValues
     endorsement any kept Endorsement
     recognised_epoch node kept RecognisedEpoch
+    offer node kept Offer
+    question node kept Question
     intent node erasable Intent
     observation any erasable Observation approved disputed failed observed passed withdrawn
     launch_ticket subject erasable LaunchTicket
@@ -347,7 +359,7 @@ def is_text(kind: str, value: str) -> bool:
     if kind == "rules":
         return len(value.encode()) <= OWNER_RULES_BYTES_MAX
     bounded = STRINGS[kind][0] <= len(value) <= STRINGS[kind][1]
-    return bounded and (kind == "text" or UNSHOWN.search(value) is None)
+    return bounded and (kind in {"text", "name", "sql"} or UNSHOWN.search(value) is None)
 
 
 def named_parameter(name: Any, value: Any) -> bool:
@@ -420,6 +432,7 @@ DEPENDENCIES = {
     "appraisal": ("attestation", "endorsements"),
     "voucher": ("epochs",),
     "cosignature": ("checkpoint",),
+    "question": ("credential",),
 }
 
 

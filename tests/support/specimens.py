@@ -73,6 +73,7 @@ from comity.protocol.governance import (
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause, Extent, Mode, Obligation, Outcome
+from comity.protocol.pooling.records import Offer, Question
 from comity.protocol.vouchers import Destination, RecognisedEpoch, Voucher, VoucherStatement, Word
 
 T0 = 1_800_000_000
@@ -550,6 +551,22 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
         T0 + 21,
         subject=(digest("region"),),
     )
+    offer = Offer(
+        SALT,
+        "visits",
+        digest("terms"),
+        T0 + 86_400,
+        10,
+        20,
+        digest("memory"),
+        (NORTH,),
+        "officer",
+        ("age",),
+        True,
+    )
+    made["offer"] = node.write("offer", offer, T0 + 21)
+    asked = ("SELECT count(*) FROM visits", "study", made["credential"].id, (NORTH,), T0 + 86_400)
+    made["question"] = node.write("question", Question(SALT, "visits", digest("terms"), *asked), T0 + 21)
     text = b"north.example/n1/governance\n7\n" + base64.b64encode(digest("root")) + b"\n"
     signed = key(node.name).sign(text)
     made["checkpoint"] = node.write(

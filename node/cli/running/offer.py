@@ -268,7 +268,7 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
                     "It has no group.",
                 )
         if asked.withheld:
-            out.print("", "These figures stay here, or leave as a range. The list ends after 200:")
+            out.print("", "These figures stay here, or leave as a range:")
             table(out, ("GROUP", "FIGURE", "BECAUSE"), asked.withheld, "")
 
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)

@@ -97,7 +97,7 @@ def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
         assert patients(institute, WARDS.format("visits")) == (50, 50)
         withdraw(north, tmp_path, 11)
         assert patients(institute, WARDS.format("visits")) == (40, 40)
-        north.comity("invalidate", "secret_stays", "--reason", "wrong")
+        north.comity("invalidate", "secret_stays")
         institute.comity("pool", WARDS.format("visits"), status=WAITS)
 
 
