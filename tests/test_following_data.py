@@ -110,11 +110,12 @@ WITH_COPIES = [
     st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
     st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
 ]
+IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
 RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
 LATE_COPIES = [
     *(
         step
-        for change in (Rules(pseudonym="name"), Rules(email="columns"), Rules(listed=True), None)
+        for change in (Rules(pseudonym="name"), Rules(email="columns"), Rules(listed=True), IN_LINES, None)
         for step in (
             ("change_rules", Rules()),
             ("exchange_fails",),
@@ -144,6 +145,13 @@ IN_ENGINES = [
     ("prune_lake",),
     ("make", "from_delta"),
     ("replace_analyzed",),
+    ("change_rules", Rules()),
+    ("make", "files"),
+    ("change_rules", IN_LINES),
+    ("query", "files", "all"),
+    ("make", "files"),
+    ("query", "files", "all"),
+    ("make", "query"),
     ("change_rules", Rules(email="rule", pseudonym="name")),
     *RENAMING,
 ]

@@ -286,7 +286,7 @@ class Operations:
         """Both policies seal. A new marker goes through all kinds of step, a kill and a restore, and is on no disk."""
         at, oracle, marker = self.at, self.oracle, "sealedzq"
         for coalition in at.coalitions:
-            self.change_rules(Rules(pseudonym="name", listed=True, sealed=True), coalition)
+            self.change_rules(Rules(pseudonym="name", listed=True, sealed=True, lines=True), coalition)
         at.comity("node", "backup", self.place / "institute.backup", member="institute")
         self.back_up()
         people = [each | {"note": f"{marker}{each['note']}"} for each in self.given["people"]]

@@ -43,6 +43,7 @@ class Rules:
         each_version: whether the partner gets only versions that a person has approved.
         days: the period of the list.
         sealed: whether the people and all that is made from them are sealed.
+        lines: whether the rules are lines in `policy.toml`, which mask addresses. Rules for `agents` need Cedar.
     """
 
     email: str = ""
@@ -54,6 +55,7 @@ class Rules:
     each_version: bool = False
     days: int = 30
     sealed: bool = False
+    lines: bool = False
 
     def meet(self, other):
         return Rules(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 TAXONOMY = '[[classes]]\nname = "data-steward"\nweight = 600000\n'
 PERMITS = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -20,7 +22,11 @@ AGENT = 'principal.kind == "agent"'
 
 def write_policy(folder, rules, *, own, number):
     """Write the policy of the clinic, or of the study. `number` makes it differ from each earlier one."""
-    entries = [("*/out/**", "outgoing", LISTED if rules.email == "columns" else "")]
+    lines = [LISTED] if rules.email == "columns" else []
+    if rules.lines and not rules.agents:
+        lines += _lines(rules)
+        rules = replace(rules, email=rules.email.replace("rule", ""), pseudonym="", listed=False)
+    entries = [("*/out/**", "outgoing", "\n".join(lines))]
     if own:
         classed = NAMED if rules.wildcard else CLASSED
         entries += [("*/people", "health", classed), ("*/seed", "health", classed), ("*/**", "internal", "")]
@@ -36,6 +42,15 @@ def write_policy(folder, rules, *, own, number):
     sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed
     (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{sealed}{assets}{purposes}')
     (folder / "policy.cedar").write_text(PERMITS + "".join(_rules(rules)))
+
+
+def _lines(rules):
+    if rules.email == "rule":
+        yield 'mask = { "class:personal" = "hidden" }'
+    if rules.pseudonym:
+        yield 'pseudonymize = ["pid"]'
+    if rules.listed:
+        yield f'without_listed = {{ pid = {{ list = "withdrawals", within_days = {rules.days} }} }}'
 
 
 def _rules(rules):
