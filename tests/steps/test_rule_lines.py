@@ -186,6 +186,19 @@ def test_a_line_takes_no_column_from_a_rule_for_agents(when, tmp_path, monkeypat
         read_policy(write(line, text=text))
 
 
+def test_a_line_reaches_its_ninth_value_and_no_asset_of_an_earlier_entry(north):
+    masks = {f"c{number}": number for number in range(9)}
+    publish(
+        north,
+        "",
+        "",
+        POLICY + "[assets.mask]\n" + "".join(f"{name} = {mask}\n" for name, mask in masks.items()),
+    )
+    make("patients", pd.DataFrame({name: [99] for name in masks}))
+    assert exported("other") == {name: [mask] for name, mask in masks.items()}
+    assert exported() == {name: [99] for name in masks}
+
+
 def test_no_copy_and_no_sql_keeps_the_values_of_a_replaced_column(north):
     publish(north, f'{MASK}\npseudonymize = ["patient_id"]')
     with comity.step(inputs=["patients"], outputs=["export"], **_CODE) as step:
