@@ -93,7 +93,7 @@ CHANGES: Final = {
     Edition.FIFTH: (
         (
             "New versions that are sealed or under each_version get a salted digest, which confirms no guess. Steps of"
-            " earlier releases can neither write nor read them."
+            " earlier versions of Comity can neither write nor read them."
         ),
         (
             "A column that holds the values of a classed input column gets its classes, and is withheld or replaced"

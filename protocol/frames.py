@@ -246,7 +246,7 @@ class AnswerFrame(Form, frozen=True, tag="answer", tag_field="frame"):
 
     state: AnswerState
     reason: Detail = ""
-    sidecar: bytes = b""
+    sidecar: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)] = b""
     file: FiguresFile | None = None
 
 

@@ -112,6 +112,7 @@ WITH_COPIES = [
 ]
 IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
 RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
+POOLING = [("change_rules", Rules(pseudonym="name", listed=True, agents=True)), ("pool",)]
 LATE_COPIES = [
     *(
         step
@@ -173,7 +174,7 @@ class Clinic(RuleBasedStateMachine):
             if done
             else IN_ENGINES
             if coalitions == 1
-            else [("change_list", {0}, "as it is"), *RENAMING, *LATE_COPIES]
+            else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *LATE_COPIES]
         )
         self.stack.callback(self.operations.at.close)
 
@@ -224,6 +225,9 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert not findings, told(findings)
     assert done.total() > 10
     assert done["end"]
-    assert done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1 or thorough
+    assert (
+        done["pool"] == done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1
+        or thorough
+    )
     assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
     assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"])

@@ -186,6 +186,9 @@ def codes_in_code() -> Codes:
     found[BRIDGE] -= {"content_changed", "copy_outdated"}
     # And it refuses to seal for the same reasons as the node.
     found[BRIDGE] -= {"key_refused", "sealing_unready", "store_not_sealing"}
+    # A site's runner refuses in its node's words, and the node shows answers without a runner.
+    found[BRIDGE] -= {"not_permitted", "offer_refused", "question_refused", "way_not_possible"}
+    found[NODE] -= {"data_unreadable"}
     return dict(found)
 
 

@@ -141,7 +141,7 @@ when { resource.column_class == "quasi_identifier" };
 
 // docs/rules.md has twenty rules to copy. docs/reference/rule-attributes.md lists all that a rule can name.
 
-// A rule can also mask, generalize or pseudonymize values, and filter rows. docs/masking.md has all forms.
+// A rule can also mask, generalize or pseudonymize values, and filter rows. docs/policy-reference.md has all forms.
 // @id("patients-unnamed") @mode("restrict") @reason("personal_values")
 // @obliges("pseudonym(columns=patient_id); coarser(columns=born, to=year); fixed(columns=notes)")
 // forbid(principal, action == Action::"materialize", resource in DataClass::"released");

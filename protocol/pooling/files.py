@@ -19,13 +19,14 @@ from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
 PROOF_MAGIC: Final = b"comity pooled 1\n"
 POOLED_BYTES_KEPT: Final = 2 * 1_048_576
 """A node keeps pooled figures up to this size for its page. In base64 they fit into one request."""
+_Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
 
 class FiguresFile(Form, frozen=True, forbid_unknown_fields=True):
     """JSON with the salt of its digest, or a sealed file, which has the salt inside."""
 
-    content: bytes
-    salt: Annotated[bytes, msgspec.Meta(max_length=CONTENT_SALT_BYTES)] = b""
+    content: _Bytes
+    salt: Annotated[bytes, msgspec.Meta(min_length=CONTENT_SALT_BYTES, max_length=CONTENT_SALT_BYTES)] = b""
 
     @property
     def is_sealed(self) -> bool:
@@ -45,7 +46,7 @@ class Proof(Form, frozen=True, forbid_unknown_fields=True):
     `salt` is that of the pooled figures. `missing` are the sites without whose answers the asker has pooled.
     """
 
-    bundle: bytes
+    bundle: _Bytes
     salt: Salt
     answers: Annotated[dict[MemberId, FiguresFile], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     missing: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()

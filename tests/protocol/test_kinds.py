@@ -15,7 +15,7 @@ SPECIFICATION = Path(__file__).parents[2] / "docs" / "spec" / "kinds.md"
 EVERY_KIND = (
     # governance
     "epoch proposal prepare commit node_certificate address taxonomy policy owner_policy credential revocation "
-    "suspension acknowledgement comment reference_values endorsement recognised_epoch "
+    "suspension acknowledgement comment reference_values endorsement recognised_epoch offer question "
     # execution
     "intent observation launch_ticket attestation appraisal challenge ask vote permit refusal start actuation "
     "verification transition share_release voucher "

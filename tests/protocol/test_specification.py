@@ -51,7 +51,16 @@ from specimens import NORTH, key, specimens
 from strategies import forms
 
 SPEC = Path(__file__).parents[2] / "docs" / "spec"
-PAGES = ("record", "outcome", "governance", "execution", "accountability", "sealing", "recognition")
+PAGES = (
+    "record",
+    "outcome",
+    "governance",
+    "execution",
+    "accountability",
+    "sealing",
+    "recognition",
+    "pooling",
+)
 NAMED = {
     MemberId: "member",
     Recipient: "recipient",

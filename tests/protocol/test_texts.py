@@ -22,6 +22,8 @@ VECTORS: dict[str, list[dict[str, str]]] = json.loads(
 )
 # Texts that are no short texts: rules are Cedar's, which policy.md narrows; details of frames are for logs.
 LONG = {"OwnerPolicy.rules", "Policy.rules", "DeclineFrame.detail", "ProblemFrame.detail", "Statement.text"}
+# Pooled queries have SQL, and names and values as the tables have them. They are escaped where they are shown.
+LONG |= {"Question.sql", "AnswerFrame.reason", "Terms.person", "Column.name", "Column.values", "Offer.lacks"}
 
 
 def is_a(kind: object, text: str) -> bool:

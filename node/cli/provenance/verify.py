@@ -37,11 +37,7 @@ app = new_app()
 )
 def verify(
     bundle: Annotated[
-        Path,
-        argument(
-            "BUNDLE",
-            "A bundle, the proof of `comity pool`, or the folder or zip file of `comity audit` or `usage`.",
-        ),
+        Path, argument("BUNDLE", "A bundle, a proof of `comity pool`, or a report's folder or zip file.")
     ],
     roots: Annotated[
         Path | None,

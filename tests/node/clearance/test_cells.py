@@ -74,7 +74,8 @@ def clinic():
 
 
 def test_each_condition_and_each_use_has_its_cells():
-    assert {row.condition.__name__ for row in TABLE} <= EXPECTED.keys()
+    # This clinic has no answers. tests/node/pooling tries that condition.
+    assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == {"answer_is_for_its_asker"}
     assert set(get_args(Use)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
 

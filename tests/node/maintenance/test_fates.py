@@ -157,6 +157,7 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
         "given_away",
         "workers",
         "extracts",
+        "pooling",
         "logs",
         "proposals",
     )

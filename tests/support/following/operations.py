@@ -455,6 +455,27 @@ class Operations:
             may_fail = not is_plain or self.oracle.suspended or not self.is_calm
             self.oracle.expect(may_fail, "plain work fails", "an agent's make", said)
 
+    def pool(self):
+        """The institute asks about the people. Each of its groups would be one person."""
+        oracle, proof = self.oracle, self.place / "people.proof"
+        self.at.comity("offer", "people")
+        asking = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
+        groups = eventually(
+            lambda: self.at.json(
+                *asking, "SELECT email, note, count(*) FROM people GROUP BY ALL", member="institute"
+            )
+        )
+        oracle.expect(
+            "zq" not in str(groups) and b"zq@" not in proof.read_bytes(), "a person is let out", "an answer"
+        )
+        (total,) = self.at.json(*asking, "SELECT count(DISTINCT pid) AS n FROM people", member="institute")[
+            "rows"
+        ]
+        left = {row["note"] for row in self.given["people"]} - oracle.gone(self._reading("people"))
+        oracle.expect(total["n"] == len(left), "persons are miscounted", "an answer", total)
+        self.at.comity("offer", "--withdraw", "people")
+        self.done["pool"] += 1
+
     def _reading(self, table):
         return self.oracle.own.for_reading() if table == "people" else self.oracle.outgoing
 

@@ -17,6 +17,7 @@ data_class = "outgoing"
 recipients = ["institute.example"]
 approvals = ["data-steward"]
 """
+TERMS = '[[tables]]\nname = "people"\nperson = "pid"\nkeys = { email = "text", note = "text" }\n'
 AGENT = 'principal.kind == "agent"'
 
 
@@ -37,6 +38,7 @@ def write_policy(folder, rules, *, own, number):
     purposes += (
         RELEASE * (rules.approval or rules.each_version) + "each_version = true\n" * rules.each_version
     )
+    purposes += TERMS * (not own)
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
     sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed
