@@ -85,6 +85,8 @@ class OfferedTable:
     """The terms."""
     offers: list[OfferEntry]
     """The offers that are not withdrawn."""
+    partners: list[str]
+    """The other members of the coalition, with or without an offer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.pooling import (
     Asked,
+    approvals_under,
     offer_behind,
     offers_of,
     question_behind,
@@ -124,9 +125,19 @@ async def collect(service: Service, site: Site, question: Asked, form: CollectFo
     if not replies:
         return SiteAnswer("offline")
     reply = min(replies, key=lambda reply: _BEST_FIRST.index(reply.state))
+    if (reply.state, reply.reason) == ("waits", ""):
+        return SiteAnswer("waits", await service.call(_usual_wait, core, question, form.site))
     if reply.state != "answered":
         return SiteAnswer(reply.state, visible(reply.reason))
     return await service.call(_taken, core, question, form, reply)
+
+
+def _usual_wait(core: Core, question: Asked, site: str) -> str:
+    """A site does not say why it waits. Its offer may."""
+    approvals = approvals_under(core.holdings, offers_of(core.holdings, question.body.table).get(site))
+    return (
+        "a person there approves each answer" if approvals else "its operator sees why, with `comity offer`"
+    )
 
 
 async def _reply_of(service: Service, node: str, request: AskAnswerFrame) -> AnswerFrame | None:

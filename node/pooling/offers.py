@@ -11,14 +11,17 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.pooling import Offered, is_withdrawn, offers_of, tables_in_force
 from comity.node.agents.tables import Table, newest_table, require_usable
+from comity.node.client.forms import StepForm
 from comity.node.client.pool_forms import OfferForm
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.runner_forms import OfferedData
 from comity.node.clock import DAY_S
 from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id, governance_in
+from comity.node.facts.unnamed_runs import automation_of
 from comity.node.home import data_keys, pool_files
 from comity.node.home.home import Home
+from comity.node.intents.drafting.authorities import Defaults, credential_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.misfits import misfit
 from comity.protocol.encoding import encode
@@ -74,6 +77,8 @@ def drafted(core: Core, home: Home, form: OfferForm) -> tuple[Offer, bool]:
         raise refused(f"{asker} is not a member of {core.name}")
     if form.days < 1:
         raise refused("an offer holds for a day at least")
+    # Each answer is a step under this credential.
+    credential_of(core, StepForm("", "", "", "", "", []), Defaults("", automation_of(core)))
     memory = _earlier_memory(core, home, form)
     offer = Offer(
         NO_SALT,

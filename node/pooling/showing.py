@@ -48,6 +48,7 @@ def offered_tables(core: Core) -> list[OfferedTable]:
             core.name,
             terms,
             [_offer_entry(core, offer) for offer in offers_of(core.holdings, name).values()],
+            sorted(core.holdings.epoch.members.keys() - {core.identity.member}),
         )
         for name, terms in tables_in_force(core.holdings).items()
     ]

@@ -5,9 +5,11 @@ A runner reads the data, so the thread that votes never waits for a table. One a
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -21,7 +23,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Remember
 from comity.node.core.core import Core
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.facts.questions import own_versions, questions, why_not_taken
+from comity.node.facts.questions import own_asset, own_versions, questions, why_not_taken
 from comity.node.facts.results import Made
 from comity.node.home import pool_files
 from comity.node.pooling import answers, offers, showing
@@ -29,7 +31,7 @@ from comity.node.pooling.answers import Standing
 from comity.node.pooling.showing import failure_of
 from comity.protocol.errors import ConfigError
 from comity.protocol.frames import AnswerFrame, AskAnswerFrame
-from comity.protocol.pooling.records import QUESTION_S_MAX, Offer, Question
+from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, Question
 
 REPLY_S: Final = 2.0
 """After this time the asker hears that the site is working, and asks again."""
@@ -37,6 +39,8 @@ FRESH_S: Final = 5.0
 """The outcome of work serves a request so long. An asker that comes later starts the work again."""
 LOOK_EVERY_S: Final = 60.0
 """Time between two looks at the offered data, and at the answers whose steps are deferred."""
+READ_TOGETHER: Final = 200
+"""Questions that are read in one turn of the thread that votes."""
 TRIES_MAX: Final = 2
 """Versions that one request makes. A rule or a list may change during the first."""
 
@@ -253,10 +257,12 @@ class Site:
                 await service.unharmed("this node", partial(self._prepare, service, retries=is_due))
 
     async def _prepare(self, service: Service, *, retries: bool) -> None:
-        for question in await service.call(_without_answer, service.core):
-            failure = self.failures.get(question.id)
-            if failure is None or (retries and failure.state == "waits"):
-                await self._advance(service, question, None, leaves=False)
+        pages = _without_answer(service.core)
+        while (page := await service.call(lambda: next(pages, None))) is not None:
+            for question in page:
+                failure = self.failures.get(question.id)
+                if failure is None or (retries and failure.state == "waits"):
+                    await self._advance(service, question, None, leaves=False)
 
     async def _look_at_data(self, service: Service) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
@@ -273,12 +279,13 @@ class Site:
                     log.warning("offer_misfit", table=offer.body.table)
 
 
-def _without_answer(core: Core) -> list[Asked]:
-    """The questions that this site takes, and has made no version for, the oldest first."""
-    if core.is_set_back or core.holdings.governance() is None:
-        return []
-    if not any(offer.member == core.identity.member for offer in core.holdings.every(Offer)):
-        return []
+def _without_answer(core: Core) -> Iterator[list[Asked]]:
+    """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
+    if core.is_set_back or not showing.standing_offers(core):
+        return
     asked = questions(core, since=core.clock.now() - QUESTION_S_MAX)
-    unanswered = (question for question in asked if not any(own_versions(core, question)))
-    return [question for question in unanswered if not why_not_taken(core, question)][::-1]
+    while page := list(islice(asked, READ_TOGETHER)):
+        unanswered = (
+            question for question in page if not core.store.heads(own_asset(core, question, ANSWERS), "")
+        )
+        yield [question for question in unanswered if not why_not_taken(core, question)]

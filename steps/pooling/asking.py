@@ -242,9 +242,12 @@ def pooled(client: NodeClient, wish: Wish, told: Told) -> Outcome:
             )
         _require_all(question, fetched)
         files = {site: _verified(course, answer) for site, answer in fetched.items()}
-        return _recorded(course, wish, compiled, question, states, files)
+        outcome = _recorded(course, wish, compiled, question, states, files)
     except NodeError as exc:
         raise unanswered(StepRefused, "the question has no result", exc) from exc
+    unasked = ", ".join(member for member in table.partners if member not in sites)
+    basis = f"The result rests on {', '.join(files)}." + f" It has no data of {unasked}." * bool(unasked)
+    return replace(outcome, result=replace(outcome.result, notes=(basis, *outcome.result.notes)))
 
 
 def _collected(
