@@ -1,0 +1,90 @@
+"""Files as people save them, fitted to the terms."""
+
+from __future__ import annotations
+
+from datetime import date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import Column, ColumnType, Terms
+from comity.steps.pooling.fitting import Fitted, fit, read_offered
+from comity.steps.tables.pandas_types import pa
+
+
+def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> Fitted:
+    terms = Terms(name="t", columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
+    return fit(pa.table({"A": cells}), terms, {}, {"a": mapping})
+
+
+@pytest.mark.parametrize(
+    ("kind", "cells", "expected"),
+    [
+        ("integer", [3.0, float("nan")], [3, None]),
+        ("integer", ["3.0", "NA", "1e+05", "9007199254740993"], [3, None, 100_000, 2**53 + 1]),
+        ("decimal", ["1,5", "-1.234,25"], [Decimal("1.5"), Decimal("-1234.25")]),
+        ("decimal", [0.1, 19.99], [Decimal("0.1"), Decimal("19.99")]),
+        ("float", [None], [None]),
+        ("date", [datetime.fromisoformat("1960-03-04 23:30")], [date(1960, 3, 4)]),
+        ("date", [datetime.fromisoformat("2024-03-04 00:30+02:00")], [date(2024, 3, 4)]),
+        ("date", ["1/2/2024", "1/13/2024 8:30"], [date(2024, 1, 2), date(2024, 1, 13)]),
+        ("boolean", ["TRUE", "0", ""], [True, False, None]),
+        ("text", pa.array(["007", "NA"]).dictionary_encode(), ["007", "NA"]),
+    ],
+)
+def test_values_get_the_type_of_the_terms(kind: ColumnType, cells: Any, expected: list[Any]) -> None:
+    assert fitted(kind, cells).table.to_pydict() == {"a": expected}
+
+
+@pytest.mark.parametrize(
+    ("kind", "cells", "words"),
+    [
+        ("integer", [3.5], "whole numbers"),
+        ("integer", ["1,234"], "numbers such as"),
+        ("integer", [[1]], "has the type list"),
+        ("decimal", ["1.234"], "at most 2 decimal places"),
+        ("float", [float("inf")], "`--value a:inf=`"),
+        ("date", ["01/02/2024"], "with the day or with the month"),
+        ("date", ["2023-02-29"], "calendar"),
+    ],
+)
+def test_a_misfit_is_explained(kind: ColumnType, cells: Any, words: str) -> None:
+    result = fitted(kind, cells)
+    assert not result.sources
+    assert words in result.misfits["a"]
+    assert "`--without a`" in result.misfits["a"]
+
+
+def test_unlisted_values_need_a_mapping() -> None:
+    cells, listed = ["F", "male", "U", None], ("female", "male")
+    assert "`--value a:F=female` `--value a:U=THEIRS`" in fitted("text", cells, listed).misfits["a"]
+    assert fitted("text", cells, listed, F="female", U="").table["a"].to_pylist() == [
+        "female",
+        "male",
+        None,
+        None,
+    ]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize(
+    "text", ["id;town;x\r\n007;Köln;1,5\r\n008;;\r\n", '"id","town","x"\n"007","Köln",1.5\n"008",NA,NA\n']
+)
+def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding: str) -> None:
+    (tmp_path / "t.csv").write_bytes(text.encode(encoding))
+    terms = Terms(
+        name="t", person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float"))
+    )
+    table = fit(read_offered(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
+    assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}
+
+
+@pytest.mark.parametrize("data", [b"", b"PAR1", b"a;b\n1;1.234\n2;5\n", b"a,b\n1,2\n3,4\n5,6,7\n"])
+def test_a_file_without_one_reading_is_refused(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "t.csv").write_bytes(data)
+    with pytest.raises(ConfigError) as refusal:
+        read_offered(tmp_path / "t.csv")
+    assert "set `" not in str(refusal.value)

@@ -1,0 +1,266 @@
+"""Thresholds, subtraction, the identity of rows across versions, and the memory of a site."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from comity.protocol.pooling.figures import QuestionError
+from comity.protocol.pooling.terms import Column, Terms
+from comity.steps.pooling import memory
+from comity.steps.pooling.fitting import read_offered
+from comity.steps.pooling.memory import HOLD_S, Memory
+from comity.steps.tables.pandas_types import pa, pc
+from pooling_sites import KEY, Site, made_up_visits, open_site
+
+TERMS = Terms(
+    name="t",
+    person="id",
+    columns=(
+        Column(name="n", type="integer", key=True, measure=True),
+        Column(name="sex", type="text", key=True),
+        Column(name="ward", type="integer", key=True),
+        Column(name="x", type="integer", measure=True, edges=tuple(map(str, range(1, 20)))),
+    ),
+)
+NO_PERSON = replace(TERMS, person=None)
+ROWS, PERSONS = "count(*)", "count(DISTINCT id)"
+
+
+def people(rows: int = 104, **columns: Any) -> Any:
+    numbers = range(rows)
+    usual = {
+        "sex": [("female", "male")[n % 2] for n in numbers],
+        "ward": [n % 3 for n in numbers],
+        "x": [n % 7 + 5 for n in numbers],
+    }
+    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **usual, **columns})
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with open_site(tmp_path / "memory") as opened:
+        opened.offer(people(), TERMS)
+        yield opened
+
+
+def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
+    assert site.ask(ROWS) == ["104"]
+    assert [site.ask(ROWS, f"n < {end}")[0] for end in range(99, 105)] == ["99", *["100 to 103"] * 4, "104"]
+    assert site.ask(PERSONS, "n < 103") == ["100 to 103"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["49 to 52", "51"]
+    assert site.ask("sum(x)", "n < 103") == site.ask("median(x)", "n < 103") == ["earlier"]
+    assert site.ask(ROWS, "n < 103", let_go=True) == ["103"]
+    assert site.ask(ROWS, "n < 4", let_go=True) == []
+
+
+def test_totals_of_different_groupings_are_compared(site: Site) -> None:
+    assert site.ask(ROWS, by="ward") == ["35", "35", "34"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["49 to 52", "51"]
+    assert site.ask(ROWS, "n < 103 AND sex = 'female'") == ["49 to 52"]
+
+
+def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
+    site.ask(ROWS)
+    assert site.ask(ROWS, "n > 0 AND sex = 'female'") == ["51"]
+    assert site.ask(ROWS, by="sex") == site.ask(ROWS, by="sex") == ["52 to 55", "49 to 52"]
+
+
+def test_a_range_never_states_one_number(site: Site) -> None:
+    assert site.ask(ROWS, "n < 6") + site.ask(ROWS, "n < 5") == ["6", "5 to 6"]
+
+
+def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
+    site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
+    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["60", "61 to None"]
+
+
+def test_rows_beside_persons_do_not_count_the_few_who_returned(site: Site) -> None:
+    site.offer(people(id=[n % 102 for n in range(104)]), TERMS)
+    assert site.ask(f"{ROWS}, {PERSONS}") == ["104", "100 to 103"]
+
+
+def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
+    site.offer(people(103, id=[n // 2 for n in range(103)]), TERMS)
+    assert site.draft(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
+    assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "48 to 51"]
+
+
+def test_missing_ids_are_not_persons(site: Site) -> None:
+    site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
+    assert (site.table.rows, site.table.persons) == (104, 100)
+    assert site.ask(ROWS, "n < 8") == []
+    assert site.ask(ROWS) + site.ask(ROWS, "n >= 8") == ["104", "5 to 103"]
+
+
+def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> None:
+    site.offer(people(x=[None, *range(103)], ward=[None, *range(103)]), TERMS)
+    assert site.ask(f"{ROWS}, count(ward), count(x), sum(x)") == ["104", "100 to 103", "103", "5253/103"]
+
+
+@pytest.mark.parametrize(
+    ("values", "withheld"),
+    [
+        ([45, 45, 1, 2, 3, 4], 0),
+        ([46, -45, 1, 2, 3, 4], 2),
+        ([0] * 9, 2),
+        ([1] * 4 + [0] * 20, 2),
+        ([1, 2, 3, 4, None], 2),
+        ([*range(100, 120), 400], 1),
+    ],
+)
+def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], withheld: int) -> None:
+    site.offer(people(len(values), x=values), TERMS)
+    assert site.ask("var_pop(x)").count("threshold") == withheld
+
+
+def test_a_person_dominates_with_all_rows(site: Site) -> None:
+    site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
+    assert site.ask("sum(x)") == ["threshold"]
+
+
+def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
+    site.offer(
+        people(n=[40] * 30 + [99] + [*range(100, 173)], x=[int(n % 10 == 0) for n in range(104)]), TERMS
+    )
+    assert site.ask("sum(n)", "n IN (40, 99)") == ["threshold"]
+    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["11/104", "earlier"]
+
+
+def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
+    site.offer(people(9, x=[2**63 - 1 - n for n in range(9)]), TERMS)
+    assert site.ask("var_pop(x)") == [f"{9 * (2**63 - 5)}/9", "60/9"]
+
+
+def test_bins_show_no_extreme_value(site: Site) -> None:
+    for extreme in (11, 18):
+        site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
+        assert site.ask("median(x)", let_go=True) == ["5:15 6:15 7:15 8:15 9:15 10:14 19:15"]
+
+
+def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
+    assert site.answer("SELECT count(*) FROM t WHERE n < 0").no_others is False
+    site.offer(people(x=[None] * 104), replace(TERMS, zeros=True))
+    assert [site.answer(f"SELECT count(*) FROM t WHERE n < {end}").no_others for end in (0, 1)] == [
+        True,
+        False,
+    ]
+    assert site.ask("count(x), sum(x), median(x)") == ["0", "0/0", "19:0"]
+    site.offer(people().slice(0, 0), TERMS)
+    assert site.ask("count(*), sum(x)", "n > 0", "sex") == []
+
+
+def test_an_answer_has_bounds(site: Site) -> None:
+    site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
+    with pytest.raises(QuestionError, match="10,000 groups"):
+        site.ask(ROWS, by="ward")
+    with pytest.raises(QuestionError, match="bytes"):
+        site.ask("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
+    assert site.draft("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
+        ("further groups", "further figures", "the list ends here")
+    ]
+
+
+@pytest.mark.parametrize("terms", [TERMS, NO_PERSON], ids=["persons", "rows"])
+@pytest.mark.parametrize("change", ["order", "added", "aged", "two", "ids", "renamed", "terms", "duplicate"])
+def test_rows_are_recognised_in_a_new_version(site: Site, terms: Terms, change: str) -> None:
+    dropped = [] if terms.person else ["id"]
+    site.offer(people().drop_columns(dropped), terms)
+    site.ask("count(*), sum(x)", by="sex")
+    changes: dict[str, Any] = {
+        "added": {"other": range(105)},
+        "aged": {"n": range(1, 106)},
+        "two": {"ward": [9] * 105, "x": range(200, 305)},
+        "ids": {"id": range(500, 605)},
+    }
+    table = people(105, **changes.get(change, {})).drop_columns(dropped)
+    table = table.take([0 if change == "duplicate" else 104, *range(103, -1, -1)])
+    columns = {name: f"my_{name}" for name in table.column_names} if change == "renamed" else {}
+    other = replace(
+        terms, name="u", columns=(*terms.columns[1:3], Column(name="y", type="float", measure=True))
+    )
+    if change == "terms":
+        site.offer(table, other, y="x")
+    else:
+        site.offer(table.rename_columns(columns), terms, kept=None, values=None, **columns)
+    assert site.ask(f"count(*), sum({'y' if change == 'terms' else 'x'})", by="sex")[:3] == [
+        "53 to 56",
+        "earlier",
+        "52",
+    ]
+
+
+def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site, tmp_path: Path) -> None:
+    table, sql = (
+        made_up_visits(0, 300, 500),
+        "SELECT sex, count(*), stddev(bmi), sum(cost) FROM visits GROUP BY ALL",
+    )
+    site.offer(table)
+    first = site.answer(sql)
+    table.take(pc.sort_indices(table["cost"])).to_pandas().to_csv(tmp_path / "visits.csv")
+    site.offer(read_offered(tmp_path / "visits.csv"))
+    assert site.answer(sql) == first
+    assert site.ask(ROWS, "admitted > DATE '2020-01-08'")[0].endswith("to 499")
+
+
+def test_withdrawals_corrections_and_mappings_conflict(site: Site) -> None:
+    site.offer(people(x=range(104)), TERMS)
+    assert site.ask("count(*), sum(x)") == ["104", "5356/104"]
+    site.offer(people(x=range(104)), TERMS, kept=list(range(1, 104)))
+    assert site.ask("count(*), sum(x)") == ["100 to 103", "earlier"]
+    site.offer(people(x=[50, *range(1, 104)]), TERMS)
+    assert site.ask("count(*), sum(x)") == ["104", "earlier"]
+    site.offer(people(x=range(104)), TERMS, values={"x": {"7": "8"}})
+    assert site.ask("sum(x)") == ["earlier"]
+    site.offer(people(x=range(1, 105)), TERMS)
+    assert site.ask("sum(x)") == ["5460/104"]
+
+
+def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    figures, coarse = "count(*), sum(x), median(x)", ["100 to 105", "memory", "memory"]
+    assert site.ask(figures, lost=True, let_go=True) == coarse
+    site.ask(ROWS)
+    with monkeypatch.context() as patch:
+        patch.setattr(memory, "LAYERS_MAX", 1)
+        assert site.ask(figures) == coarse
+    site.offer(people(id=range(500, 604), n=range(200, 304)), TERMS)
+    assert site.table.is_unrecognised
+    assert site.ask(figures) == coarse
+
+
+def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
+    for end in (104, 103, 50, 20):
+        draft = site.draft(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
+        assert not draft.withheld
+        site.memory.hold(str(end), draft.entry)
+    site.memory.close()
+    now = [time.time()]
+    reopened = Memory.open(site.path, KEY, lambda: now[0])
+    assert reopened
+    site.memory = reopened
+    assert list(map(reopened.commit, ["104", "103", "50", "104", "other"])) == [
+        True,
+        False,
+        True,
+        True,
+        False,
+    ]
+    now[0] += HOLD_S + 1
+    assert not reopened.commit("20")
+    assert site.path.stat().st_mode & 0o777 == 0o600
+    assert not any(word in site.path.read_bytes() for word in (b"female", b"patient"))
+
+
+def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
+    site.ask(ROWS)
+    stored, copy = site.path.read_bytes(), tmp_path / "copy"
+    assert Memory.open(copy, KEY) is None
+    assert Memory.open(site.path, b"another key") is None
+    for damaged in (b"", b"text" * 500, stored[: len(stored) // 2], stored.replace(b"counts", b"mounts")):
+        copy.write_bytes(damaged)
+        assert Memory.open(copy, KEY) is None

@@ -1,0 +1,133 @@
+"""Sites that answer pooled queries without a node, and made-up patients for them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from comity.protocol.pooling.answer_checks import require_fitting
+from comity.protocol.pooling.figures import Answer, Bins, Cell, Count, Sum
+from comity.protocol.pooling.merging import decode_answer_file
+from comity.protocol.pooling.terms import Column, Terms
+from comity.steps.pooling.checks import Draft, draft_answer
+from comity.steps.pooling.compiler import compile_question
+from comity.steps.pooling.memory import Memory
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.tables.pandas_types import pa
+
+KEY = bytes(range(32))
+VISITS = Terms(
+    name="visits",
+    person="patient_id",
+    columns=(
+        *(Column(name=name, type="text", key=True) for name in ("ward", "sex", "smoker", "diagnosis")),
+        Column(name="admitted", type="date", key=True),
+        Column(name="died", type="boolean", key=True),
+        Column(name="age", type="integer", key=True, measure=True, edges=tuple(map(str, range(10, 100, 10)))),
+        Column(name="days", type="integer", measure=True, edges=tuple(map(str, range(1, 60)))),
+        Column(name="bmi", type="float", measure=True, edges=tuple(map(str, range(15, 45)))),
+        Column(name="cost", type="decimal", places=2, measure=True),
+    ),
+)
+
+
+def made_up_visits(seed: int, patients: int, rows: int) -> Any:
+    """Visits from 2020 to January 2025, with rare diagnoses and missing values."""
+    random = np.random.default_rng(seed)
+    patient = np.concatenate([np.arange(patients), random.integers(patients, size=rows - patients)])
+
+    def skewed(prefix: str, kinds: int) -> Any:
+        weights = 1 / np.arange(1, kinds + 1) ** 1.2
+        names = pa.array([f"{prefix}{kind + 1:02}" for kind in range(kinds)])
+        return names.take(random.choice(kinds, rows, p=weights / weights.sum()))
+
+    def of_patients(values: Any, missing: float) -> Any:
+        return pa.array(values, mask=random.random(patients) < missing).take(patient)
+
+    return pa.table(
+        {
+            "patient_id": patient,
+            "ward": skewed("W", 8),
+            "sex": of_patients(random.choice(["female", "male"], patients), 0.0004),
+            "smoker": of_patients(random.choice(["never", "former", "current"], patients), 0.1),
+            "diagnosis": skewed("D", 40),
+            "admitted": np.datetime64("2020-01-01") + random.integers(1858, size=rows),
+            "died": random.random(rows) < 0.03,
+            "age": of_patients(random.normal(58, 17, patients).clip(0, 104).astype(int), 0.002),
+            "days": random.geometric(0.18, rows),
+            "bmi": pa.array(random.normal(27, 4, rows).round(1), mask=random.random(rows) < 0.15),
+            "cost": pa.array(random.lognormal(7, 1, rows).round(2), mask=random.random(rows) < 0.01),
+        }
+    )
+
+
+class Site:
+    """A memory, and the table that was offered last."""
+
+    table: SiteTable
+
+    def __init__(self, path: Path) -> None:
+        Memory.create(path)
+        memory = Memory.open(path, KEY)
+        assert memory
+        self.path, self.memory, self.asked = path, memory, 0
+
+    def offer(
+        self,
+        source: Any,
+        terms: Terms = VISITS,
+        *,
+        kept: Sequence[int] | None = None,
+        values: Mapping[str, Mapping[str, str]] | None = None,
+        **columns: str,
+    ) -> None:
+        positions = pa.array(np.arange(len(source)) if kept is None else kept, pa.int64())
+        permitted = source.drop_columns([columns.get(terms.person, terms.person)] if terms.person else [])
+        permitted = permitted if kept is None else permitted.take(positions)
+        self.table = SiteTable(source, permitted, positions, terms, columns, values or {}, self.memory)
+
+    def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> Draft:
+        terms = self.table.terms
+        plan = compile_question(sql, [terms]).plan
+        draft = draft_answer(
+            self.table, plan, terms.least_group, None if lost else self.memory, let_go=let_go
+        )
+        require_fitting(terms, plan, decode_answer_file(msgspec.json.encode(draft.answer)))
+        return draft
+
+    def answer(self, sql: str, **options: bool) -> Answer:
+        draft = self.draft(sql, **options)
+        self.asked += 1
+        self.memory.hold(str(self.asked), draft.entry)
+        assert self.memory.commit(str(self.asked))
+        return draft.answer
+
+    def ask(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
+        """The cells of an answer as texts, row by row."""
+        clauses = f"{where and 'WHERE'} {where} {by and 'GROUP BY'} {by}"
+        answer = self.answer(
+            f"SELECT {by and f'{by},'} {figures} FROM {self.table.terms.name} {clauses}", **options
+        )
+        return [cell_text(cell) for row in answer.rows for cell in row.cells]
+
+
+@contextlib.contextmanager
+def open_site(path: Path) -> Generator[Site]:
+    site = Site(path)
+    try:
+        yield site
+    finally:
+        site.memory.close()
+
+
+def cell_text(cell: Cell) -> str:
+    if isinstance(cell, Count):
+        return cell.low if cell.low == cell.high else f"{cell.low} to {cell.high}"
+    if isinstance(cell, Bins):
+        return " ".join(f"{last}:{cell_text(count)}" for last, count in cell.runs)
+    return f"{cell.total}/{cell.values}" if isinstance(cell, Sum) else cell.cause
