@@ -67,7 +67,11 @@ def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             for entry in value["releases"] if each.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
-            value = {key: said for key, said in value.items() if said or key not in ("recognises", "sealed")}
+            value = {
+                key: said
+                for key, said in value.items()
+                if said or key not in ("recognises", "sealed", "tables")
+            }
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 

@@ -25,7 +25,14 @@ from comity.protocol.limits import (
     RECOGNITIONS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.pooling.terms import LEAST_GROUP, QUESTIONS_PER_DAY, TABLES_MAX, VALUES_MAX, LeastGroup, PerDay
+from comity.protocol.pooling.terms import (
+    LEAST_GROUP,
+    QUESTIONS_PER_DAY,
+    TABLES_MAX,
+    VALUES_MAX,
+    LeastGroup,
+    PerDay,
+)
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.ways import WAYS, Way

@@ -19,12 +19,13 @@ from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy, read_taxonomy
 from comity.node.coalition.meeting import meeting_warnings, with_address
+from comity.node.coalition.table_terms import table_doubts
 from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.coalition.warnings import FileWarning, warning, warning_at, warnings_among
 from comity.node.home.owner_files import read_toml
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member, Policy
+from comity.protocol.governance import Member, Policy, Taxonomy
 from comity.protocol.toml_document import Key, TomlDocument, nearest
 
 _NEAR: Final = 0.75
@@ -45,13 +46,17 @@ def require_members(option: str, named: Iterable[str], members: Sequence[str]) -
 
 
 def name_warnings(
-    policies: Sequence[Path], taxonomy: Path | None, members: Sequence[Member] | None = None
+    policies: Sequence[Path],
+    taxonomy: Path | None,
+    members: Sequence[Member] | None = None,
+    in_force: Taxonomy | None = None,
 ) -> list[FileWarning]:
     """Names and entries without effect, in files that are otherwise valid.
 
     Args:
         policies: all policies of an epoch.
         members: the members of the epoch that is drafted. None if they are not known.
+        in_force: the taxonomy that holds if no file gives one.
 
     Raises:
         ConfigError: a file is missing or not TOML.
@@ -60,13 +65,17 @@ def name_warnings(
     names = [member.id for member in members or ()]
     sources = [read_policy(path) for path in policies]
     bodies = [source.policy for source in sources]
+    published = _class_names(read_taxonomy(taxonomy) if taxonomy else in_force)
     warnings += (doubt for source in sources for doubt in source.lines.warnings)
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
         others = [each for each in bodies if each is not body]
         warnings += [
             warning_at(document, doubt.key, doubt.code, doubt.message, doubt.hint)
-            for doubt in classification_doubts(body, _namespaces(members), others)
+            for doubt in (
+                *classification_doubts(body, _namespaces(members), others),
+                *table_doubts(body, bodies, names, published),
+            )
         ]
         if members is not None:
             warnings += _member_warnings(
@@ -76,7 +85,6 @@ def name_warnings(
                 key = ("releases", index, "recipients")
                 warnings += _member_warnings(document, key, set(release.recipients) - {EVERYBODY}, names)
     if taxonomy is not None:
-        published = [entry.name for entry in read_taxonomy(taxonomy).classes]
         for path, body in zip(policies, bodies, strict=True):
             warnings += _approval_warnings(read_toml(path, FILE_BYTES_MAX), body, published)
     if taxonomy is not None and members is not None:
@@ -145,11 +153,15 @@ def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> li
     if epoch is None:
         return []
     policies, members = policies_of(file, epoch), epoch_of(epoch).members
+    names, classes = [member.id for member in members], _class_names(taxonomy_of(file, epoch))
     return apart + [
         warning(f"policy {name}", d.code, d.message, d.hint)
         for name, body in policies.items()
-        for d in classification_doubts(
-            body, _namespaces(members), [each for each in policies.values() if each is not body]
+        for d in (
+            *classification_doubts(
+                body, _namespaces(members), [each for each in policies.values() if each is not body]
+            ),
+            *table_doubts(body, policies.values(), names, classes),
         )
     ]
 
@@ -181,6 +193,10 @@ def rule_warnings(file: CoalitionFile) -> list[FileWarning]:
         )
         found += warnings_among(f"policy {name}", lint(policy.rules, names))
     return found
+
+
+def _class_names(taxonomy: Taxonomy | None) -> list[str]:
+    return [entry.name for entry in taxonomy.classes] if taxonomy else []
 
 
 def _namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:

@@ -19,6 +19,7 @@ from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.governance_forms import AssetEntry
 from comity.node.coalition.protections import Protections, classes_in, examples_of
 from comity.node.coalition.rule_lines import REPLACING, Line
+from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
 from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.identifiers import pattern_within
@@ -46,6 +47,7 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
     named = {"internal", "outgoing"}.union(
         *(names_in_rules(text, "data class") for text in texts),
         *(policy.sealed for policy in policies),
+        (entry.data_class for policy in policies if policy.tables for entry in ENTRIES),
         (release.data_class for policy in policies for release in policy.releases),
     )
     uses: list[tuple[Key, str]] = [

@@ -25,13 +25,21 @@ from comity.protocol.toml_document import Key, TomlDocument, nearest
 
 ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
 _TYPES: Final = get_args(ColumnType)
-_TYPE_OF: Final[dict[type, str]] = {str: "text", int: "integer", bool: "boolean", float: "float", date: "date"}
+_TYPE_OF: Final[dict[type, str]] = {
+    str: "text",
+    int: "integer",
+    bool: "boolean",
+    float: "float",
+    date: "date",
+}
 _EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
 
 
 def entries_for(tables: Sequence[Terms], written: Sequence[AssetRule]) -> tuple[AssetRule, ...]:
     """The entries for answers and pooled results that a policy with some tables still needs."""
-    lacking = (entry for entry in ENTRIES if not any(pattern_within(entry.pattern, own.pattern) for own in written))
+    lacking = (
+        entry for entry in ENTRIES if not any(pattern_within(entry.pattern, own.pattern) for own in written)
+    )
     return tuple(lacking) if tables else ()
 
 
@@ -40,26 +48,43 @@ def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[
     names = [entry.name for entry in entries]
     for place, name in enumerate(names):
         if names.index(name) != place:
-            raise document.error(("tables", place, "name"), f"{name} stands twice: rename or remove one table")
+            raise document.error(
+                ("tables", place, "name"), f"{name} stands twice: rename or remove one table"
+            )
     return tuple(_terms(document, ("tables", place), entry) for place, entry in enumerate(entries))
 
 
 def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
     columns, spelled = dict[str, Column](), dict[str, str]()
-    for role, name in (*(("keys", name) for name in entry.keys), *(("measures", name) for name in entry.measures)):
+    for role, name in (
+        *(("keys", name) for name in entry.keys),
+        *(("measures", name) for name in entry.measures),
+    ):
         try:
             if name.casefold() == (entry.person or "").casefold():
                 raise ValueError("the person's column is neither a key nor a measure: remove it here")
             if spelled.setdefault(name.casefold(), name) != name:
                 raise ValueError(f"letter case does not tell columns apart: write {spelled[name.casefold()]}")
-            columns[name] = _key(name, entry.keys[name]) if role == "keys" else _measure(name, entry.measures[name], columns.get(name))
+            columns[name] = (
+                _key(name, entry.keys[name])
+                if role == "keys"
+                else _measure(name, entry.measures[name], columns.get(name))
+            )
         except ValueError as exc:
             raise document.error((*key, role, name), str(exc)) from exc
     if not 0 < len(columns) <= COLUMNS_MAX:
-        raise document.error(key, f'a table has 1 to {COLUMNS_MAX} keys and measures, as in keys = {{ ward = "text" }}')
+        raise document.error(
+            key, f'a table has 1 to {COLUMNS_MAX} keys and measures, as in keys = {{ ward = "text" }}'
+        )
     return Terms(
-        name=entry.name, columns=tuple(columns.values()), person=entry.person, least_group=entry.least_group,
-        askers=tuple(sorted(set(entry.askers))), approval=entry.approval, zeros=entry.zeros, questions_per_day=entry.questions_per_day,
+        name=entry.name,
+        columns=tuple(columns.values()),
+        person=entry.person,
+        least_group=entry.least_group,
+        askers=tuple(sorted(set(entry.askers))),
+        approval=entry.approval,
+        zeros=entry.zeros,
+        questions_per_day=entry.questions_per_day,
     )
 
 
@@ -67,7 +92,9 @@ def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     if entry.type not in _TYPES:
         raise ValueError(f"no type {entry.type!r:.40}; {nearest(entry.type.lower(), _TYPES)}")
     if (entry.type == "decimal") == (entry.places is None):
-        raise ValueError('a decimal needs places, and no other type has them: write { type = "decimal", places = 2 }')
+        raise ValueError(
+            'a decimal needs places, and no other type has them: write { type = "decimal", places = 2 }'
+        )
     return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
 
 
@@ -76,7 +103,9 @@ def _key(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
         written = KeyEntry(_TYPE_OF.get(written[0].__class__, "text"), values=written)
     entry = KeyEntry(written) if isinstance(written, str) else written
     column = _typed(name, entry)
-    return replace(column, key=True, values=tuple(dict.fromkeys(_value(column, value) for value in entry.values)))
+    return replace(
+        column, key=True, values=tuple(dict.fromkeys(_value(column, value) for value in entry.values))
+    )
 
 
 def _value(column: Column, value: object) -> str:
@@ -98,7 +127,9 @@ def _value(column: Column, value: object) -> str:
                 return f"{Decimal(text):.{column.places}f}"
             case _:
                 pass
-    raise ValueError(f"{value!r:.80} is not a value of the type {column.type}: list values of one type, and no empty one")
+    raise ValueError(
+        f"{value!r:.80} is not a value of the type {column.type}: list values of one type, and no empty one"
+    )
 
 
 def _measure(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
@@ -106,7 +137,15 @@ def _measure(name: str, written: str | MeasureEntry, key: Column | None) -> Colu
     column = _typed(name, entry)
     if column.sql_type != (key or column).sql_type:
         raise ValueError("this column has another type as a key: give it one type")
-    return Column(name, column.type, key=key is not None, measure=True, places=column.places, values=(key or column).values, edges=_edges(entry.bins))
+    return Column(
+        name,
+        column.type,
+        key=key is not None,
+        measure=True,
+        places=column.places,
+        values=(key or column).values,
+        edges=_edges(entry.bins),
+    )
 
 
 def _steps(bins: dict[str, int | float]) -> list[int | float]:
@@ -122,7 +161,9 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
     numbers = _steps(bins) if isinstance(bins, dict) else bins
     edges = [Decimal(str(number)) for number in numbers]
     if not all(_EDGE.fullmatch(f"{edge:f}") for edge in edges):
-        raise ValueError("write the edges of bins with at most 18 digits. The first and the last bin have no end")
+        raise ValueError(
+            "write the edges of bins with at most 18 digits. The first and the last bin have no end"
+        )
     if isinstance(bins, dict):
         start, end, step = edges
         if min(step, end - start) <= 0:
@@ -135,18 +176,29 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
     return tuple(f"{edge.normalize():f}" for edge in edges)
 
 
-def table_doubts(policy: Policy, every: Iterable[Policy], members: Sequence[str], classes: Sequence[str]) -> Iterator[Doubt]:
+def table_doubts(
+    policy: Policy, every: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
+) -> Iterator[Doubt]:
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
-    released = [release.data_class for other in every for release in other.releases]
+    released = [[release.data_class for release in other.releases] for other in every if other.releases]
     for place, terms in enumerate(policy.tables):
         for name in (name for name in terms.askers if members and name not in members):
-            yield Doubt(("tables", place, "askers"), "unknown_member", f"no member is {name}", nearest(name, members))
+            yield Doubt(
+                ("tables", place, "askers"), "unknown_member", f"no member is {name}", nearest(name, members)
+            )
         for name in (name for name in filter(None, [terms.approval]) if classes and name not in classes):
-            yield Doubt(("tables", place, "approval"), "name_unpublished", f"no class of authority is {name}", nearest(name, classes))
-        fitting = [entry for entry in policy.assets if pattern_within(f"*/{ANSWERS}/{terms.name}/*", entry.pattern)]
-        for entry in fitting[:1] if released else ():
-            if not any(class_within(entry.data_class, name) for name in released):
-                hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
+            yield Doubt(
+                ("tables", place, "approval"),
+                "name_unpublished",
+                f"no class of authority is {name}",
+                nearest(name, classes),
+            )
+        fitting = [
+            entry for entry in policy.assets if pattern_within(f"*/{ANSWERS}/{terms.name}/*", entry.pattern)
+        ]
+        for entry in fitting[:1]:
+            if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
+                hint = f'to each policy with [[releases]], add one with data_class = "{entry.data_class}" and recipients = ["*"]'
                 message = f"no release covers the answers about {terms.name}, so none can leave a site"
                 yield Doubt(("tables", place, "name"), "answers_unreleased", message, hint)
 
@@ -154,21 +206,36 @@ def table_doubts(policy: Policy, every: Iterable[Policy], members: Sequence[str]
 def terms_in_words(terms: Terms) -> list[str]:
     """All of the terms, in a line for each subject, so that a change shows as changed lines."""
     lines = [
-        f"The column {named(terms.person)} identifies a person." if terms.person else "Each row counts as a person.",
+        f"The column {named(terms.person)} identifies a person."
+        if terms.person
+        else "Each row counts as a person.",
         f"A figure leaves a site only if at least {terms.least_group} persons are behind it.",
-        "An answer may show that a group is empty." if terms.zeros else "An empty group looks like a small group.",
-        f"{', '.join(terms.askers) or 'All members'} may ask. The daily limit of questions is {terms.questions_per_day} for each member.",
-        f"A person of the class {terms.approval} approves each answer at its site." if terms.approval else "Answers need no approval, unless a site asks for it.",
+        "An answer may show that a group is empty."
+        if terms.zeros
+        else "An empty group looks like a small group.",
+        (
+            f"{', '.join(terms.askers) or 'All members'} may ask. The daily limit of questions is"
+            f" {terms.questions_per_day} for each member."
+        ),
+        f"A person of the class {terms.approval} approves each answer at its site."
+        if terms.approval
+        else "Answers need no approval, unless a site asks for it.",
     ]
     for column in terms.columns:
         roles = [*["group and filter by"] * column.key, *["sum"] * column.measure]
         parts = [column.type + (f" with {column.places} places" if column.type == "decimal" else "")]
         parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
         parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []
-        lines.append(f"Questions may {', and '.join(roles) or 'count'} {named(column.name)}: {'; '.join(parts)}.")
+        lines.append(
+            f"Questions may {', and '.join(roles) or 'count'} {named(column.name)}: {'; '.join(parts)}."
+        )
     return lines
 
 
 def _bins_in_words(edges: Sequence[str]) -> str:
     widths = {Decimal(upper) - Decimal(lower) for lower, upper in pairwise(edges)}
-    return f"of {widths.pop():f} from {edges[0]} to {edges[-1]}" if len(widths) == 1 else f"at {', '.join(edges)}"
+    return (
+        f"of {widths.pop():f} from {edges[0]} to {edges[-1]}"
+        if len(widths) == 1
+        else f"at {', '.join(edges)}"
+    )

@@ -36,5 +36,15 @@ def tolerance(members: int, quorum: int = 0) -> str:
     return f"a coalition of {members} decides with {quorum_of(members)} votes and tolerates {what}"
 
 
+def absence_tolerated(members: int, quorum: int = 0) -> str:
+    """How many members may be offline while sites still answer questions."""
+    if absent := members - max(quorum, quorum_of(members)):
+        return (
+            f"Sites answer questions while at most {absent} of the {members} members"
+            f" {'is' if absent == 1 else 'are'} absent."
+        )
+    return f"A coalition of {members} tolerates no absent member: sites answer questions only while all nodes run."
+
+
 def _members(count: int, one: str, several: str) -> str:
     return f"{count} member{'' if count == 1 else 's'} {one if count == 1 else several}"

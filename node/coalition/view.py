@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.policy.rules import Written, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
 from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
+from comity.node.coalition.table_terms import terms_in_words
 from comity.node.coalition.tolerance import tolerance
 from comity.node.coalition.verifying import CoalitionStanding, verified
 from comity.node.messages.sentences import need_sentence, obligation_sentence
@@ -22,6 +25,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import AssetRule, Epoch, Policy, Recognition, Taxonomy
 from comity.protocol.outcome import Need, Obligation
+from comity.protocol.pooling.terms import Terms
 from comity.protocol.records import B, decode_body
 
 Plain = dict[str, Any]
@@ -194,8 +198,17 @@ def _policy(record: SignedRecord) -> Plain:
         ],
         "sealed": list(policy.sealed),
         "recognises": [_recognition(each) for each in policy.recognises],
+        "tables": [_table(terms) for terms in policy.tables],
         "text": policy.rules,
     }
+
+
+def _table(terms: Terms) -> Plain:
+    fields = msgspec.structs.asdict
+    table: Plain = msgspec.json.decode(
+        msgspec.json.encode(fields(terms) | {"columns": [*map(fields, terms.columns)]})
+    )
+    return table | {"words": terms_in_words(terms)}
 
 
 def _recognition(entry: Recognition) -> Plain:
@@ -279,6 +292,8 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
     # They hold for all policies, so a new or a removed policy must not hide them.
     recognised = ([each for policy in some.values() for each in policy["recognises"]] for some in (old, new))
     found += _compared("recognition", "coalition", *(reversed(each) for each in recognised))
+    tables = ([table for policy in some.values() for table in policy["tables"]] for some in (old, new))
+    found += _compared("table", "name", *map(reversed, tables))
     return found
 
 

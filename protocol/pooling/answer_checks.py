@@ -69,11 +69,16 @@ def require_consistent(answer: Answer) -> None:
     sums = {Figure("sum", figure.column) for figure in figures if figure.kind == "squares"}
     _require(sums <= figures, "the plan has squares without their sum")
     for row in answer.rows:
-        _require((len(row.group), len(row.cells)) == (len(plan.groups), len(figures)), "a row does not fit the plan")
+        _require(
+            (len(row.group), len(row.cells)) == (len(plan.groups), len(figures)),
+            "a row does not fit the plan",
+        )
         cells = dict(zip(plan.figures, row.cells, strict=True))
         for figure in cells:
             _require_cell(figure, cells)
-    _require(len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group stands twice")
+    _require(
+        len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group stands twice"
+    )
 
 
 def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
@@ -113,7 +118,9 @@ def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
     for place, key in enumerate(bare_keys(terms, plan)):
         if plan.groups[place].type == "decimal":
             for text in filter(None, (row.group[place] for row in answer.rows)):
-                _require(key and len(text.partition(".")[2]) == key.places, "a group has other decimal places")
+                _require(
+                    key and len(text.partition(".")[2]) == key.places, "a group has other decimal places"
+                )
                 _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group has too many digits")
     for place, figure in enumerate(plan.figures):
         if column := terms.column(figure.column):

@@ -1,4 +1,4 @@
-"""Pooled figures as a table for people. It shows all that the answers hold, so an officer can judge one answer by it."""
+"""Pooled figures as a table for people. It shows all that the answers hold, so an officer can judge an answer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,15 @@ from typing import Final
 
 from comity.protocol.pooling.answer_checks import bare_keys
 from comity.protocol.pooling.figures import Figure
-from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, Span, quantile_bounds, quotient
+from comity.protocol.pooling.merging import (
+    Pooled,
+    PooledBins,
+    PooledCell,
+    PooledCount,
+    Span,
+    quantile_bounds,
+    quotient,
+)
 from comity.protocol.pooling.terms import Column, Terms
 from comity.protocol.spelling import column_spelled
 
@@ -51,7 +59,9 @@ class FigureTable:
 
 def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
     plan, asked = pooled.plan, len(pooled.sites) + len(pooled.missing)
-    headings = [key.name if key else group.sql for key, group in zip(bare_keys(terms, plan), plan.groups, strict=True)]
+    headings = [
+        key.name if key else group.sql for key, group in zip(bare_keys(terms, plan), plan.groups, strict=True)
+    ]
     headings += (form.format(figure.column) for figure in plan.figures for form in _HEADINGS[figure.kind])
     columns = [terms.column(figure.column) for figure in plan.figures]
     rows: list[tuple[FigureCell, ...]] = []
@@ -61,13 +71,23 @@ def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
             basis = basis_text(cell, asked)
             cells += (replace(shown, text=shown.text + basis) for shown in _cells(figure, column, cell))
         sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
-        rows.append((*cells, FigureCell(sites), FigureCell("yes" if all(cell.exact for cell in row.cells) else "no")))
-    return FigureTable((*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled)))
+        rows.append(
+            (*cells, FigureCell(sites), FigureCell("yes" if all(cell.exact for cell in row.cells) else "no"))
+        )
+    return FigureTable(
+        (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
+    )
 
 
 def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[FigureCell]:
     if isinstance(cell, PooledCount):
-        return [FigureCell(range_text(cell.low, cell.high, least="0"), float(cell.low), float(cell.high) if cell.high else None)]
+        return [
+            FigureCell(
+                range_text(cell.low, cell.high, least="0"),
+                float(cell.low),
+                float(cell.high) if cell.high else None,
+            )
+        ]
     if not cell.sites:
         return [FigureCell(WITHHELD)] * len(_HEADINGS[figure.kind])
     if isinstance(cell, PooledBins):
@@ -76,7 +96,11 @@ def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[
         return [_number(quotient(cell, 1))]
     total = _number(float(cell.total))
     is_float = column is not None and column.type == "float"
-    return [total if is_float else replace(total, text=cell.total), replace(_number(float(cell.values)), text=cell.values), _number(quotient(cell))]
+    return [
+        total if is_float else replace(total, text=cell.total),
+        replace(_number(float(cell.values)), text=cell.values),
+        _number(quotient(cell)),
+    ]
 
 
 def _median_and_bins(column: Column, cell: PooledBins) -> list[FigureCell]:
@@ -126,7 +150,9 @@ def notes_on(pooled: Pooled) -> Iterator[str]:
         yield f"There is no answer of {', '.join(pooled.missing)}. No figure is exact, and no count has an upper bound."
     if pooled.plan.groups:
         least = range_text(str(min(pooled.least_groups)), str(max(pooled.least_groups)))
-        small = f"Small groups are not shown: a site gives a group only if it has at least {least} persons there."
+        small = (
+            f"Small groups are not shown: a site gives a group only if it has at least {least} persons there."
+        )
         yield "All groups without a row are empty." if pooled.no_others else small
     cells = [cell for row in pooled.rows for cell in row.cells]
     causes = sorted({pair for cell in cells for pair in cell.causes})

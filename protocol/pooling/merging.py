@@ -16,8 +16,25 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.answer_checks import GroupValues, group_values, require_consistent, require_fitting
-from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, Answer, Bins, Cause, Cell, Count, Figure, Part, Plan, Sum, Withheld
+from comity.protocol.pooling.answer_checks import (
+    GroupValues,
+    group_values,
+    require_consistent,
+    require_fitting,
+)
+from comity.protocol.pooling.figures import (
+    ANSWER_BYTES_MAX,
+    Answer,
+    Bins,
+    Cause,
+    Cell,
+    Count,
+    Figure,
+    Part,
+    Plan,
+    Sum,
+    Withheld,
+)
 from comity.protocol.pooling.terms import Column, Terms
 
 DIGITS: Final = 50
@@ -95,7 +112,13 @@ def decode_answer_file(data: bytes) -> Answer:
     return answer
 
 
-def pool_answers(terms: Terms, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, groups: Sequence[GroupValues] | None = None) -> Pooled:
+def pool_answers(
+    terms: Terms,
+    answers: Mapping[str, Answer],
+    missing: Sequence[str] = (),
+    *,
+    groups: Sequence[GroupValues] | None = None,
+) -> Pooled:
     """Pool the answers, by their sites. `groups` chooses the rows; by default they are all that any site shows.
 
     Raises:
@@ -129,10 +152,16 @@ class _Merger:
         self._rows = [{group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers]
         empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
         zeros = tuple(empty.get(figure.kind, Count("0", "0")) for figure in self._plan.figures)
-        self._absent = [zeros if answer.no_others else (Withheld("threshold"),) * len(zeros) for answer in answers]
+        self._absent = [
+            zeros if answer.no_others else (Withheld("threshold"),) * len(zeros) for answer in answers
+        ]
 
     def groups(self) -> list[GroupValues]:
-        return sorted({group for rows in self._rows for group in rows}, key=self._rank) if self._plan.groups else [()]
+        return (
+            sorted({group for rows in self._rows for group in rows}, key=self._rank)
+            if self._plan.groups
+            else [()]
+        )
 
     def _rank(self, values: GroupValues) -> list[tuple[int, Any]]:
         def rank(text: str | None, column_type: str) -> tuple[int, Any]:
@@ -161,25 +190,36 @@ class _Merger:
                 return PooledBins(*self._basis(cells), _spans(cells))
             case _:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
-                low, high = _added([
-                    cell if isinstance(cell, Count) else Count("0", str(answer.least_group - 1) if is_of_persons else None)
-                    for cell, answer in zip(cells, self._answers, strict=True)
-                ])
+                low, high = _added(
+                    [
+                        cell
+                        if isinstance(cell, Count)
+                        else Count("0", str(answer.least_group - 1) if is_of_persons else None)
+                        for cell, answer in zip(cells, self._answers, strict=True)
+                    ]
+                )
                 return PooledCount(*self._basis(cells), low, high if self._is_whole else None)
 
     def _basis(self, cells: Sequence[Cell]) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
         sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, Withheld))
-        causes: list[tuple[int, Cause]] = [(site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)]
+        causes: list[tuple[int, Cause]] = [
+            (site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)
+        ]
         return sites, tuple(causes), self._is_whole and not causes
 
     def _squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
         if len(cells) > 1:
             # A site's squares are centred on its own mean, so they merge only beside its sum.
-            cells = [total if isinstance(total, Withheld) else cell for cell, total in zip(cells, totals, strict=True)]
+            cells = [
+                total if isinstance(total, Withheld) else cell
+                for cell, total in zip(cells, totals, strict=True)
+            ]
         squares = [cell for cell in cells if isinstance(cell, Sum)]
         beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
         sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
-        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - _total(sums) ** 2 / (_values(sums) or 1)
+        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - _total(sums) ** 2 / (
+            _values(sums) or 1
+        )
         return PooledSum(*self._basis(cells), decimal_text(_total(squares) + between), str(_values(squares)))
 
 
@@ -206,7 +246,9 @@ def _values(sums: Iterable[Sum]) -> int:
 
 def _added(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
     highs = [int(count.high) for count in counts if count.high is not None]
-    return str(sum(int(count.low) for count in counts)), str(sum(highs)) if len(highs) == len(counts) else None
+    return str(sum(int(count.low) for count in counts)), str(sum(highs)) if len(highs) == len(
+        counts
+    ) else None
 
 
 def _spans(cells: Iterable[Cell]) -> tuple[Span, ...]:

@@ -27,13 +27,34 @@ _SPREADS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
 _AGGREGATES: Final = ("count", "sum", "avg", "median", "quantile_cont", "quantile_disc", *_SPREADS)
 _FUNCTIONS: Final = (
     *("round", "floor", "ceil", "abs", "sqrt", "pow", "exp", "ln", "log", "log10", "greatest", "least"),
-    *("coalesce", "nullif", "concat", "upper", "lower", "left", "year", "quarter", "month", "date_trunc", "strftime"),
+    *(
+        "coalesce",
+        "nullif",
+        "concat",
+        "upper",
+        "lower",
+        "left",
+        "year",
+        "quarter",
+        "month",
+        "date_trunc",
+        "strftime",
+    ),
 )
 _INSTEAD: Final = {
-    **dict.fromkeys(("min", "max", "arg_min", "arg_max"), "it gives one person's value. Write quantile_cont(x, 0.05) or quantile_cont(x, 0.95)"),
-    **dict.fromkeys(("first", "last", "any_value", "list", "array_agg", "string_agg", "mode", "histogram"), "it gives single values. Group by the key, and write count(*)"),
+    **dict.fromkeys(
+        ("min", "max", "arg_min", "arg_max"),
+        "it gives one person's value. Write quantile_cont(x, 0.05) or quantile_cont(x, 0.95)",
+    ),
+    **dict.fromkeys(
+        ("first", "last", "any_value", "list", "array_agg", "string_agg", "mode", "histogram"),
+        "it gives single values. Group by the key, and write count(*)",
+    ),
     **dict.fromkeys(("count_if", "countif"), "group by the condition, and write count(*)"),
-    **dict.fromkeys(("corr", "covar_samp", "covar_pop", "regr_slope"), "group by bins of one column, and write avg of the other"),
+    **dict.fromkeys(
+        ("corr", "covar_samp", "covar_pop", "regr_slope"),
+        "group by bins of one column, and write avg of the other",
+    ),
     **dict.fromkeys(("date_part", "day", "week", "dayofweek"), "write year(x), quarter(x) or month(x)"),
     **dict.fromkeys(("date_diff", "datediff", "age"), "the terms need the difference as a column of its own"),
     **dict.fromkeys(("now", "today", "date"), "write a day, as in DATE '2024-01-31'"),
@@ -55,8 +76,8 @@ class Statistic:
 class Compiled:
     """A question that sites can answer.
 
-    `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups` or
-    `statistics` as their text.
+    `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups`
+    or `statistics` as their text.
     """
 
     terms: Terms
@@ -81,7 +102,9 @@ def compile_question(sql: str, tables: Sequence[Terms]) -> Compiled:
         if terms.name == select.table.lower():
             return _Compiler(terms, select).compiled()
     names = [terms.name for terms in tables]
-    raise QuestionError(f"the policy describes no table {select.table!r:.80}; {suggestion(select.table, names)}")
+    raise QuestionError(
+        f"the policy describes no table {select.table!r:.80}; {suggestion(select.table, names)}"
+    )
 
 
 def site_sql(plan: Plan, terms: Terms) -> str:
@@ -97,7 +120,10 @@ def site_sql(plan: Plan, terms: Terms) -> str:
             "values": f"count({name})",
             "sum": f"sum({name}), count({name})",
             "squares": f"var_pop({name}) * count({name})",
-            "bins": f"histogram(len([bin_edge FOR bin_edge IN [{edges}] IF bin_edge <= {name}])) FILTER ({name} IS NOT NULL)",
+            "bins": (
+                f"histogram(len([bin_edge FOR bin_edge IN [{edges}] IF bin_edge <= {name}])) FILTER ({name} IS"
+                f" NOT NULL)"
+            ),
         }
         items.append(forms[figure.kind])
     clauses = {
@@ -115,7 +141,9 @@ def _has_aggregate(node: Node) -> bool:
 
 
 def _follows_from(node: Node, groups: Sequence[Node]) -> bool:
-    return node in groups or (node.kind != "column" and all(_follows_from(part, groups) for part in node.parts))
+    return node in groups or (
+        node.kind != "column" and all(_follows_from(part, groups) for part in node.parts)
+    )
 
 
 def _at_place(node: Node, items: Sequence[Node]) -> Node:
@@ -123,7 +151,7 @@ def _at_place(node: Node, items: Sequence[Node]) -> Node:
     if node.kind != "number":
         return node
     if node.text not in map(str, range(1, len(items) + 1)):
-        raise QuestionError(f"the SELECT has no item {node.text}: write a number from 1 to {len(items)}")
+        raise QuestionError(f"the SELECT has no item {node.text}: write 1 to {len(items)}")
     return items[int(node.text) - 1]
 
 
@@ -156,14 +184,25 @@ class _Compiler:
         pairs = zip(select.items, outputs, strict=True)
         self._outputs = {item.alias.casefold(): output for item, output in pairs if item.alias}
         having = self._pooled(having)
-        keys = [(key, direction) for node, direction in select.order for key in self._sort_keys(node, outputs)]
+        keys = [
+            (key, direction) for node, direction in select.order for key in self._sort_keys(node, outputs)
+        ]
         require_small([*outputs, having, *(key for key, _ in keys)])
         headings = (
             item.alias or (node.text if node.kind == "column" else item.written)
             for item, node in zip(select.items, items, strict=True)
         )
         named = tuple(zip(headings, outputs, strict=True))
-        return Compiled(self._terms, self._plan(where), tuple(self._statistics), named, having, tuple(keys), select.limit, select.offset)
+        return Compiled(
+            self._terms,
+            self._plan(where),
+            tuple(self._statistics),
+            named,
+            having,
+            tuple(keys),
+            select.limit,
+            select.offset,
+        )
 
     def _plan(self, where: Node) -> Plan:
         if not self._figures:
@@ -189,7 +228,9 @@ class _Compiler:
             case "name" | "qualified":
                 is_value = any(node.text in column.values for column in self._terms.columns)
                 hint = "put a value in single quotes" if is_value else suggestion(name, self._terms.names)
-                raise QuestionError(f"the terms of {self._terms.name} have no column {node.text!r:.80}; {hint}")
+                raise QuestionError(
+                    f"the terms of {self._terms.name} have no column {node.text!r:.80}; {hint}"
+                )
             case "call" if node.text not in (*_AGGREGATES, *_FUNCTIONS):
                 instead = _INSTEAD.get(name) or suggestion(name, (*_AGGREGATES, *_FUNCTIONS))
                 raise QuestionError(f"a question cannot have the function {name!r:.80}: {instead}")
@@ -232,7 +273,11 @@ class _Compiler:
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
-                instead = "add it to GROUP BY" if described(self._terms, node.text).key else f"write avg({node.text})"
+                instead = (
+                    "add it to GROUP BY"
+                    if described(self._terms, node.text).key
+                    else f"write avg({node.text})"
+                )
                 raise QuestionError(f"{node.text} is neither a group nor within an aggregate: {instead}")
             case "star" | "all" | "distinct":
                 raise QuestionError("sites give no rows: select keys and aggregates, such as count(*)")
@@ -251,7 +296,9 @@ class _Compiler:
                 return Statistic(function, self._place(Figure("persons")))
             case _, (Node("distinct"), *_):
                 persons = f"count(DISTINCT {person})" if person else "count(*)"
-                raise QuestionError(f"distinct values cannot be pooled: group by the key, or count persons with {persons}")
+                raise QuestionError(
+                    f"distinct values cannot be pooled: group by the key, or count persons with {persons}"
+                )
             case "count", (Node("column", _, name),):
                 return Statistic(function, self._place(Figure("values", described(self._terms, name).name)))
             case "median", (Node("column", _, name),):
@@ -259,10 +306,14 @@ class _Compiler:
             case "quantile_cont" | "quantile_disc", (Node("column", _, name), Node("number", _, share)):
                 return self._quantile(name, Fraction(share))
             case "quantile_cont" | "quantile_disc", _:
-                raise QuestionError(f"{function} takes a bare column and one share: write {function}(x, 0.25)")
+                raise QuestionError(
+                    f"{function} takes a bare column and one share: write {function}(x, 0.25)"
+                )
             case _, (Node("column", _, name),):
                 total = self._place(Figure("sum", self._measure(name).name))
-                return Statistic(function, self._place(Figure("squares", name)) if function in _SPREADS else total)
+                return Statistic(
+                    function, self._place(Figure("squares", name)) if function in _SPREADS else total
+                )
             case _:
                 raise QuestionError(
                     f"{function} takes one bare column, because an expression could single out a person: calculate"
@@ -277,7 +328,11 @@ class _Compiler:
 
     def _quantile(self, name: str, share: Fraction) -> Statistic:
         if not self._measure(name).edges:
-            raise QuestionError(f"a quantile needs bins, and the terms give {name} none: write avg({name}), or add bins to the policy")
+            raise QuestionError(
+                f"a quantile needs bins, and the terms give {name} none: write avg({name}), or add bins to the policy"
+            )
         if not 0 < share < 1:
-            raise QuestionError("the share of a quantile lies above 0 and below 1: write 0.05 or 0.95 for the ends")
+            raise QuestionError(
+                "the share of a quantile lies above 0 and below 1: write 0.05 or 0.95 for the ends"
+            )
         return Statistic("quantile", self._place(Figure("bins", name)), share)

@@ -35,7 +35,11 @@ _BINS: Final = {
     "text": "left({0}, 3)",
     "boolean": "NOT {0}",
 }
-_CONSTANTS: Final = {"text": "a text in single quotes", "date": "a day, as in DATE '2024-01-31'", "boolean": "TRUE or FALSE"}
+_CONSTANTS: Final = {
+    "text": "a text in single quotes",
+    "date": "a day, as in DATE '2024-01-31'",
+    "boolean": "TRUE or FALSE",
+}
 
 
 def suggestion(name: str, known: Sequence[str]) -> str:
@@ -50,7 +54,9 @@ def described(terms: Terms, name: str) -> Column:
     """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
     if column := terms.column(name):
         return column
-    raise QuestionError(f"{name} identifies a person: write count(DISTINCT {name}) for persons, or count(*) for rows")
+    raise QuestionError(
+        f"{name} identifies a person: write count(DISTINCT {name}) for persons, or count(*) for rows"
+    )
 
 
 def group_of(node: Node, terms: Terms) -> Group:
@@ -60,7 +66,9 @@ def group_of(node: Node, terms: Terms) -> Group:
 def where_of(node: Node, terms: Terms) -> str:
     """The filter, which is empty if all rows count."""
     instead = "compare each key with constants, and join different keys by AND. For OR, group by both keys"
-    return " AND ".join(_Key(part, terms, "a condition", instead).condition(part) for part in _conjuncts(node))
+    return " AND ".join(
+        _Key(part, terms, "a condition", instead).condition(part) for part in _conjuncts(node)
+    )
 
 
 def _conjuncts(node: Node) -> Iterator[Node]:
@@ -133,7 +141,9 @@ class _Key:
             case "year" | "quarter" | "month", (Node("column"),):
                 return Group(f"{node.text}({day})", "integer")
             case "date_trunc", (Node("string", _, unit), Node("column")) if unit.lower() in _FIRST_MONTH:
-                return Group(f"{guard} make_date(year({day}), {_FIRST_MONTH[unit.lower()].format(day)}, 1) END", "date")
+                return Group(
+                    f"{guard} make_date(year({day}), {_FIRST_MONTH[unit.lower()].format(day)}, 1) END", "date"
+                )
             case "strftime", (Node("column"), Node("string", _, "%Y" | "%Y-%m" | "%m" as form)):
                 return Group(f"{guard} strftime({day}, '{form}') END", "text")
             case _:
@@ -172,11 +182,15 @@ class _Key:
     def _alike(self, nodes: Sequence[Node]) -> tuple[list[str], ColumnType]:
         """The values of a CASE, in one type."""
         values = {node: self._outcome(node) for node in nodes if node != NULL}
-        types: set[ColumnType] = {"float" if value.type == "decimal" else value.type for value in values.values()}
+        types: set[ColumnType] = {
+            "float" if value.type == "decimal" else value.type for value in values.values()
+        }
         if "float" in types:
             types.discard("integer")
         if len(types) != 1:
-            raise QuestionError(f"the values for {self._column.name} need one type: write all as texts, or all as numbers")
+            raise QuestionError(
+                f"the values for {self._column.name} need one type: write all as texts, or all as numbers"
+            )
         result = types.pop()
         form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
         return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
@@ -219,7 +233,9 @@ class _Key:
         if operand.type != "text":
             raise self._refusal()
         if not re.fullmatch("[^%_]+%", prefix):
-            raise QuestionError("LIKE takes only a beginning, as in LIKE 'I2%': otherwise list the values with IN")
+            raise QuestionError(
+                "LIKE takes only a beginning, as in LIKE 'I2%': otherwise list the values with IN"
+            )
         return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
 
     def _comparison(self, operator: str, subject: Node, *others: Node) -> str:
@@ -240,15 +256,24 @@ class _Key:
     def _constant(self, node: Node, wanted: ColumnType) -> str:
         match wanted, node:
             case _, Node("null"):
-                raise QuestionError(f"a comparison with NULL is never true: write {self._column.name} IS NULL")
+                raise QuestionError(
+                    f"a comparison with NULL is never true: write {self._column.name} IS NULL"
+                )
             case "text", Node("string", _, text):
                 return text
-            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in ("true", "false", "1", "0"):
+            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in (
+                "true",
+                "false",
+                "1",
+                "0",
+            ):
                 return str(text.lower() in ("true", "1")).lower()
             case "date", Node("string", _, text) | Node("cast", (Node("string", _, text),), "DATE"):
                 with suppress(ValueError):
                     return date.fromisoformat(text).isoformat()
-            case "integer" | "decimal" | "float", Node("number" | "string", _, text) if NUMBER.fullmatch(_number(text)):
+            case "integer" | "decimal" | "float", Node("number" | "string", _, text) if NUMBER.fullmatch(
+                _number(text)
+            ):
                 return _number(text)
             case _:
                 pass

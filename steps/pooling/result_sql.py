@@ -33,7 +33,9 @@ def _sql(node: Node, bound: str = "low") -> str:
             return f"CAST({parts[0]} AS {node.text})"
         case "case":
             pairs = zip(parts[::2], parts[1::2], strict=False)
-            return f"CASE {' '.join(f'WHEN {test} THEN {value}' for test, value in pairs)} ELSE {parts[-1]} END"
+            return (
+                f"CASE {' '.join(f'WHEN {test} THEN {value}' for test, value in pairs)} ELSE {parts[-1]} END"
+            )
         case "NOT" | "minus":
             return f"({node.kind.replace('minus', '-')} {parts[0]})"
         case "IN":
@@ -47,7 +49,10 @@ def _sql(node: Node, bound: str = "low") -> str:
 def known_sql(node: Node) -> str:
     """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
     places = node.texts("statistic")
-    tests = [*(f"known_{place}" for place in places), *(f"basis_{place} = basis_{places[0]}" for place in places[1:])]
+    tests = [
+        *(f"known_{place}" for place in places),
+        *(f"basis_{place} = basis_{places[0]}" for place in places[1:]),
+    ]
     return f"({' AND '.join(tests) or 'TRUE'})"
 
 
@@ -70,14 +75,18 @@ class Ranges:
                 return self.has_bounds(operand)
             case Node("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):
                 return self.has_bounds(operand)
-            case Node("*" | "/", (operand, Node("number", _, factor))) | Node("*", (Node("number", _, factor), operand)):
+            case Node("*" | "/", (operand, Node("number", _, factor))) | Node(
+                "*", (Node("number", _, factor), operand)
+            ):
                 return float(factor) > 0 and self.has_bounds(operand)
             case _:
                 return False
 
     def bounds(self, node: Node) -> tuple[str, str]:
         """The least and the greatest value. A null is no bound."""
-        return (_sql(node), _sql(node, "high")) if self.has_bounds(node) else (value_sql(node), value_sql(node))
+        return (
+            (_sql(node), _sql(node, "high")) if self.has_bounds(node) else (value_sql(node), value_sql(node))
+        )
 
     def holds(self, node: Node, *, surely: bool, negated: bool = False) -> str:
         """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
@@ -95,7 +104,9 @@ class Ranges:
             case _:
                 proof = "FALSE"
         exactly = f"({_sql(node)}) IS {'FALSE' if negated else 'TRUE'}"
-        return f"CASE WHEN {known_sql(node)} THEN {exactly} ELSE ({proof}) IS {'' if surely else 'NOT '}TRUE END"
+        return (
+            f"CASE WHEN {known_sql(node)} THEN {exactly} ELSE ({proof}) IS {'' if surely else 'NOT '}TRUE END"
+        )
 
     def _proof(self, operator: str, left: Node, right: Node) -> str:
         (left_low, left_high), (right_low, right_high) = self.bounds(left), self.bounds(right)

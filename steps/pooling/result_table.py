@@ -23,9 +23,24 @@ import msgspec
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.answer_checks import bare_keys
-from comity.protocol.pooling.figure_tables import NO_VALUE, WITHHELD, basis_text, float_text, notes_on, range_text
+from comity.protocol.pooling.figure_tables import (
+    NO_VALUE,
+    WITHHELD,
+    basis_text,
+    float_text,
+    notes_on,
+    range_text,
+)
 from comity.protocol.pooling.figures import Answer, QuestionError
-from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, pool_answers, quantile_bounds, quotient
+from comity.protocol.pooling.merging import (
+    Pooled,
+    PooledBins,
+    PooledCell,
+    PooledCount,
+    pool_answers,
+    quantile_bounds,
+    quotient,
+)
 from comity.protocol.pooling.terms import Column
 from comity.protocol.spelling import column_spelled
 from comity.steps.pooling.compiler import Compiled, Statistic
@@ -67,7 +82,9 @@ class _Value(NamedTuple):
     is_known: bool
 
 
-def result_table(compiled: Compiled, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, by_site: bool = False) -> ResultTable:
+def result_table(
+    compiled: Compiled, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, by_site: bool = False
+) -> ResultTable:
     """The result of a question. With `by_site`, a row for each site follows each pooled row.
 
     Raises:
@@ -78,7 +95,14 @@ def result_table(compiled: Compiled, answers: Mapping[str, Answer], missing: Seq
     if pooled.plan != compiled.plan:
         raise QuestionError("the sites have answered another question: ask again")
     groups = [row.group for row in pooled.rows]
-    sources = [pooled, *(pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites if by_site)]
+    sources = [
+        pooled,
+        *(
+            pool_answers(compiled.terms, {site: answers[site]}, groups=groups)
+            for site in pooled.sites
+            if by_site
+        ),
+    ]
     computed = _computed(compiled, list(_inputs(compiled, sources)))
     rows, ranges = computed.to_pylist(), Ranges(compiled)
     names, headings = _names(compiled, by_site=by_site)
@@ -89,7 +113,9 @@ def result_table(compiled: Compiled, answers: Mapping[str, Answer], missing: Seq
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
     notes = (*notes_on(pooled), *_notes(compiled, pooled, rows, texts))
-    return ResultTable(computed.select(list(names)).rename_columns(list(names.values())), headings, tuple(texts), notes)
+    return ResultTable(
+        computed.select(list(names)).rename_columns(list(names.values())), headings, tuple(texts), notes
+    )
 
 
 def require_runs(compiled: Compiled) -> None:
@@ -141,7 +167,9 @@ def _input_types(compiled: Compiled) -> dict[str, str]:
         number = "BIGINT" if statistic.function == "count" else "DOUBLE"
         if statistic.function == "sum":
             column = _measure(compiled, statistic)
-            number = {"integer": "HUGEINT", "decimal": f"DECIMAL(38,{column.places})"}.get(column.type, number)
+            number = {"integer": "HUGEINT", "decimal": f"DECIMAL(38,{column.places})"}.get(
+                column.type, number
+            )
         parts = {"low": number, "high": number, "known": "BOOLEAN", "exact": "BOOLEAN", "basis": "VARCHAR"}
         types |= {f"{name}_{place}": sql_type for name, sql_type in parts.items()}
     return types
@@ -166,7 +194,9 @@ def _computed(compiled: Compiled, inputs: Sequence[Sequence[object]]) -> Any:
             database.execute(f"CREATE TABLE result AS {query} ORDER BY rank, source")
         except duckdb.Error as exc:
             problem = column_spelled(str(exc).partition("\n")[0].partition(". You might")[0][:200])
-            raise QuestionError(f"an expression of the question cannot be computed ({problem}): correct it") from exc
+            raise QuestionError(
+                f"an expression of the question cannot be computed ({problem}): correct it"
+            ) from exc
         return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
 
 
@@ -177,14 +207,18 @@ def _names(compiled: Compiled, *, by_site: bool) -> tuple[dict[str, str], tuple[
     for place, (wanted, node) in enumerate(compiled.outputs):
         suffixes = ("", "_low", "_high") if Ranges(compiled).has_bounds(node) else ("",)
         numbered = (f"{wanted}_{number}" if number else wanted for number in count())
-        name = next(name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes))
+        name = next(
+            name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes)
+        )
         taken.update((name + suffix).casefold() for suffix in suffixes)
         names |= {f"out_{place}{suffix}": name + suffix for suffix in suffixes}
         headings.append(column_spelled(name))
     return names | {"sites": "sites", "exact": "exact"}, (*headings, "sites", "exact")
 
 
-def _cells_of(compiled: Compiled, node: Node, cells: Sequence[PooledCell]) -> list[tuple[Statistic, PooledCell]]:
+def _cells_of(
+    compiled: Compiled, node: Node, cells: Sequence[PooledCell]
+) -> list[tuple[Statistic, PooledCell]]:
     statistics = (compiled.statistics[int(place)] for place in node.texts("statistic"))
     return [(statistic, cells[statistic.figure]) for statistic in statistics]
 
@@ -215,14 +249,21 @@ def _plain(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _notes(compiled: Compiled, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]) -> Iterator[str]:
+def _notes(
+    compiled: Compiled, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]
+) -> Iterator[str]:
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
         yield "A median or quantile is the range of the bins that hold it."
     if any(_NOT_COMPUTED in row for row in texts):
         yield "An expression is not computed from a range, or from figures that rest on different sites."
     if not all(row["is_sure"] for row in rows):
         yield "HAVING could not be decided for a range or a withheld figure. Such rows stay, and are not exact."
-    keys = (pair for node, _ in compiled.order for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
+    keys = (
+        pair
+        for node, _ in compiled.order
+        for row in pooled.rows
+        for pair in _cells_of(compiled, node, row.cells)
+    )
     if not all(cell.exact and _value(compiled, statistic, cell).is_known for statistic, cell in keys):
         yield "ORDER BY uses figures that are not exact, and the lower bound of a range. The true order may differ."
 

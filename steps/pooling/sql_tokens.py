@@ -38,7 +38,9 @@ _INSTEAD: Final = {
     **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
     **dict.fromkeys(("OVER (", "QUALIFY", "WINDOW"), "compute shares and ranks from the result"),
     **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "ask for the totals in a second question"),
-    **dict.fromkeys(("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"),
+    **dict.fromkeys(
+        ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"
+    ),
     **dict.fromkeys(("^", "**"), "write pow(x, 2)"),
     "FILTER (": "move the condition to WHERE, or group by it",
     "ILIKE": "write LIKE 'I2%', or list the values with IN",
@@ -81,7 +83,9 @@ def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     if any(reasons_to_keep):
         return token.token_type, token.text
     if not word.isidentifier():
-        raise QuestionError(f"a question cannot have {token.text!r:.40} in line {token.line}: correct or remove it")
+        raise QuestionError(
+            f"a question cannot have {token.text!r:.40} in line {token.line}: correct or remove it"
+        )
     if after == "(":
         return TokenType.VAR, CALL + token.text
     return TokenType.STRING if (earlier, before) == ("EXTRACT", "(") else TokenType.IDENTIFIER, token.text

@@ -21,12 +21,24 @@ SIZE_MAX: Final = 3 * QUESTION_CHARS_MAX
 ITEMS_MAX: Final = 200
 """Items of one clause: a baseline table with five figures for each of forty measures."""
 COMPARISONS: Final = {"EQ": "=", "NEQ": "<>", "LT": "<", "LTE": "<=", "GT": ">", "GTE": ">="}
-_BINARY: Final = COMPARISONS | {"Add": "+", "Sub": "-", "Mul": "*", "Div": "/", "IntDiv": "//", "DPipe": "||", "Is": "IS", "Like": "LIKE"}
+_BINARY: Final = COMPARISONS | {
+    "Add": "+",
+    "Sub": "-",
+    "Mul": "*",
+    "Div": "/",
+    "IntDiv": "//",
+    "DPipe": "||",
+    "Is": "IS",
+    "Like": "LIKE",
+}
 _ARGUMENTS: Final = {
     **dict.fromkeys((*_BINARY, "And", "Or", "Extract", "WithinGroup"), "this expression"),
     **dict.fromkeys(("Is", "Like"), "this expression negate"),
     **dict.fromkeys(("Div", "DPipe"), "this expression safe"),
-    **dict.fromkeys(("Paren", "Not", "Neg", "Boolean", "From", "Where", "Having", "TableAlias", "DataTypeParam", "Var"), "this"),
+    **dict.fromkeys(
+        ("Paren", "Not", "Neg", "Boolean", "From", "Where", "Having", "TableAlias", "DataTypeParam", "Var"),
+        "this",
+    ),
     **dict.fromkeys(("In", "Anonymous", "DataType"), "this expressions"),
     **dict.fromkeys(("Distinct", "Order"), "expressions"),
     **dict.fromkeys(("Limit", "Offset"), "expression"),
@@ -51,8 +63,16 @@ _INSTEAD: Final = {
     "Tuple": "write the keys without brackets, and compare one key at a time",
 }
 _SYNONYMS: Final = {
-    "mean": "avg", "variance": "var_samp", "stddev": "stddev_samp", "quantile": "quantile_disc", "datetrunc": "date_trunc",
-    "datepart": "date_part", "ifnull": "coalesce", "substring": "substr", "power": "pow", "ceiling": "ceil",
+    "mean": "avg",
+    "variance": "var_samp",
+    "stddev": "stddev_samp",
+    "quantile": "quantile_disc",
+    "datetrunc": "date_trunc",
+    "datepart": "date_part",
+    "ifnull": "coalesce",
+    "substring": "substr",
+    "power": "pow",
+    "ceiling": "ceil",
 }
 NUMBER: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{0,18})?([eE][-+]?[0-9]{1,2})?")
 _TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLEAN|DECIMAL(\([0-9,]{1,5}\))?")
@@ -137,11 +157,16 @@ def read_select(sql: str) -> Select:
     if len(texts) != len(tree.expressions):
         raise QuestionError(f"the SELECT has an empty item. Write it as in: {EXAMPLE}")
     where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
-    limit, offset = (_whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset"))
+    limit, offset = (
+        _whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset")
+    )
     is_all = "group" in clauses and clauses["group"].args.get("all")
     return Select(
         table.name,
-        [Item(read(item.unalias()), item.alias, text) for item, text in zip(tree.expressions, texts, strict=True)],
+        [
+            Item(read(item.unalias()), item.alias, text)
+            for item, text in zip(tree.expressions, texts, strict=True)
+        ],
         where,
         [*([ALL] if is_all else []), *map(read, groups)],
         having,
@@ -232,7 +257,9 @@ class _Reader:
             case "Case":
                 subject = parts(node.this) if node.this else ()
                 pairs = (parts(branch.this, branch.args["true"]) for branch in node.args["ifs"])
-                branches = [(Node("=", (*subject, test)) if subject else test, value) for test, value in pairs]
+                branches = [
+                    (Node("=", (*subject, test)) if subject else test, value) for test, value in pairs
+                ]
                 last = parts(node.args["default"]) if node.args.get("default") else (NULL,)
                 return Node("case", (*(part for branch in branches for part in branch), *last))
             case _:
@@ -242,7 +269,9 @@ class _Reader:
         match _kind(node):
             case "Column" if _kind(node.this) == "Identifier":
                 if node.table.casefold() not in ("", self.table.casefold()):
-                    raise QuestionError(f"the question has no table {node.table!r:.80}: write only the column")
+                    raise QuestionError(
+                        f"the question has no table {node.table!r:.80}: write only the column"
+                    )
                 is_all = (node.name.upper(), node.this.quoted) == ("ALL", False)
                 return ALL if is_all else Node("qualified" if node.table else "name", text=node.name)
             case "Var" if node.name.upper() == "ALL":
@@ -297,7 +326,9 @@ def _call(written: str, arguments: tuple[Node, ...]) -> Node:
 
 def _percentile(parts: tuple[Node, ...], directions: list[str]) -> Node:
     match parts, directions:
-        case (Node("call", (share,), "percentile_cont" | "percentile_disc" as name), column), ["ASC NULLS LAST"]:
+        case (Node("call", (share,), "percentile_cont" | "percentile_disc" as name), column), [
+            "ASC NULLS LAST"
+        ]:
             return Node("call", (column, share), name.replace("percentile", "quantile"))
         case _:
             raise QuestionError("a question cannot have this WITHIN GROUP: write quantile_cont(days, 0.25)")

@@ -32,6 +32,43 @@ MembersOption = Annotated[
     list[str] | None,
     option("DOMAIN", "With --name: a newcomer that gets a code of its own. May be repeated, for up to 12."),
 ]
+AssetsOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "With --name: an asset that the coalition decides on. Its first rules drop columns with personal names."
+        " May be repeated.",
+    ),
+]
+PurposeOption = Annotated[
+    str, option("NAME", "With --asset or --table: the purpose of the steps. Default: research.")
+]
+PoliciesOption = Annotated[
+    list[Path] | None, option("FILE", "With --name: a policy file, in place of --asset. May be repeated.")
+]
+TaxonomyOption = Annotated[
+    Path | None,
+    option("FILE", "With --name: the taxonomy file. Default: that of `comity policy template`."),
+]
+TablesOption = Annotated[
+    list[str] | None,
+    option(
+        "FILE",
+        "With --name: a CSV or Parquet sample of a table for pooled queries, from which Comity proposes the terms."
+        " NAME=FILE names the table. May be repeated.",
+    ),
+]
+PersonsOption = Annotated[
+    list[str] | None,
+    option(
+        "COLUMN",
+        "With --table: the column that identifies a person, or `none` if each row is another person. Give it once,"
+        " or once for each table.",
+    ),
+]
+ApprovalOption = Annotated[
+    str, option("CLASS", "With --table: the class of authority that approves each answer at its site.")
+]
 FingerprintOption = Annotated[
     str | None,
     option(
@@ -45,35 +82,25 @@ FingerprintOption = Annotated[
     "invite",
     "comity coalition invite --name study --asset partner_export",
     "comity coalition invite --name study --asset partner_export --member clinic.example --member registry.example",
+    "comity coalition invite --name study --table visits.csv --person patient_id --member clinic.example",
     "comity coalition invite --name study --policy study.toml --taxonomy comity/taxonomy.toml",
     "comity coalition invite --coalition study --expect-key HEX --json",
 )
 def invite(
     at: Signer,
     name: Annotated[str, option("NAME", "Found a new coalition with this name.")] = "",
-    asset: Annotated[
-        list[str] | None,
-        option(
-            "PATTERN",
-            "With --name: an asset that the coalition decides on. Its first rules drop columns with personal names."
-            " May be repeated.",
-        ),
-    ] = None,
-    purpose: Annotated[
-        str, option("NAME", "With --asset: the purpose of the steps. Default: research.")
-    ] = "",
-    policy: Annotated[
-        list[Path] | None, option("FILE", "With --name: a policy file, in place of --asset. May be repeated.")
-    ] = None,
-    taxonomy: Annotated[
-        Path | None,
-        option("FILE", "With --name: the taxonomy file. Default: that of `comity policy template`."),
-    ] = None,
+    asset: AssetsOption = None,
+    purpose: PurposeOption = "",
+    policy: PoliciesOption = None,
+    taxonomy: TaxonomyOption = None,
     minutes: Annotated[int, number(1, 10_080, "Minutes until the code expires.")] = 1_440,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
     member: MembersOption = None,
     fingerprint: FingerprintOption = None,
+    table: TablesOption = None,
+    person: PersonsOption = None,
+    approval: ApprovalOption = "",
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
 
@@ -91,19 +118,29 @@ def invite(
     """
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
     from comity.node.cli.membership.inviting import Founding, invite_founders, run_invitation
+    from comity.node.cli.membership.sample_tables import proposed_tables
 
     if fingerprint is not None and not member:
         raise ConfigError("--fingerprint is for named founders: add --member, or give --expect-key instead")
-    if not name and (asset or purpose or policy or taxonomy or automation):
+    if not table and (person or approval):
+        raise ConfigError("--person and --approval describe a table: add --table FILE")
+    if not name and (asset or table or purpose or policy or taxonomy or automation):
         raise ConfigError(
-            "--asset, --purpose, --policy, --taxonomy and --automation are for a new coalition: add --name"
+            "--table, --asset, --purpose, --policy, --taxonomy and --automation are for a new coalition: add --name"
         )
-    if name and (bool(asset) == bool(policy) or (policy and purpose)):
+    if name and (bool(asset or table) == bool(policy) or (policy and purpose)):
         raise ConfigError(
             "a new coalition needs rules. Either name the assets that it decides on, as in --asset partner_export"
-            " --purpose research, or give --policy FILE"
+            " --purpose research, or --table SAMPLE, or give --policy FILE"
         )
-    founding = Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy) if name else None
+    tables, guesses = proposed_tables(table or [], person or [], approval)
+    founding = (
+        Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy, tables)
+        if name
+        else None
+    )
+    if founding is not None:
+        founding.say_terms(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, founding, minutes, expect_key, automation)
     elif founding is None:

@@ -27,6 +27,7 @@ _WORDS: Final[Mapping[str, str]] = {
     "releases": "copies for members",
     "rules": "text of the rules",
     "sealed": "sealed data classes",
+    "table": "terms of the table",
 }
 
 
@@ -204,6 +205,10 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
         out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
     for each in policy.get("recognises", ()):
         out.print(f"  Recognises {_recognition(each)}.")
+    for terms in policy.get("tables", ()):
+        out.print(
+            f"  Table {terms['name']}, for pooled queries:", *(f"    {line}" for line in terms["words"])
+        )
     if full:
         out.print(f"  Text of the rules of {policy['name']}:")
         for line in policy["text"].splitlines():
@@ -260,6 +265,9 @@ def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
 def _without_common_names(change: Any) -> Sequence[Any]:
     """Return the values before and after a change. Among many `column_classes`, nobody would see one that is gone."""
     values = change["before"], change["after"]
+    if change["what"] == "table":
+        lines: list[list[str]] = [value["words"] if value else [] for value in values]
+        return ["\n".join(line for line in own if line not in other) for own, other in (lines, lines[::-1])]
     if (change["what"], change["change"]) != ("asset", "changed"):
         return values
     old, new = (value.get("column_classes", ()) for value in values)

@@ -44,8 +44,9 @@ from comity.node.coalition.invitation_forms import (
 )
 from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import memberships, require_new_name
+from comity.node.coalition.tolerance import absence_tolerated
 from comity.node.coalition.verifying import verified
-from comity.node.coalition.view import bodies_missing, governance_of, taxonomy_of
+from comity.node.coalition.view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.home.peer_proxy import connector
 from comity.node.signing.hand import Hand, now
 from comity.protocol.envelope import SignedRecord
@@ -225,6 +226,8 @@ def _say_offer(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRe
     out.print("Members, by their organization keys:")
     out.print(*(steps.key_line(member.id, key) for member in epoch_of(draft).members for key in member.keys))
     say_governance(out, governance_of(file, draft), full=True)
+    if any(policy.tables for policy in policies_of(file, draft).values()):
+        out.print(absence_tolerated(len(epoch_of(draft).members), epoch_of(draft).quorum))
     say_warnings(out, epoch_warnings(file))
     say_warnings(out, rule_warnings(file), RULE_WARNINGS_MAX)
 

@@ -43,6 +43,8 @@ from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.signed_successors import keep_to_successor
 from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.table_terms import table_doubts, terms_in_words
+from comity.node.coalition.tolerance import absence_tolerated
 from comity.node.coalition.verifying import verified
 from comity.node.home.address import is_local
 from comity.node.signing.hand import Hand, decoded, now
@@ -72,9 +74,15 @@ class Founding:
 
     @classmethod
     def of(
-        cls, name: str, assets: list[str], purpose: str, policies: list[Path], taxonomy: Path | None
+        cls,
+        name: str,
+        assets: list[str],
+        purpose: str,
+        policies: list[Path],
+        taxonomy: Path | None,
+        tables: str = "",
     ) -> Founding:
-        """Read and check the rules, so that a mistake in them costs no code.
+        """Read and check the rules, so that a mistake in them costs no code. `tables` is TOML for proposed rules.
 
         Raises:
             ConfigError: a value or a file is wrong.
@@ -84,11 +92,18 @@ class Founding:
         if not has_form(purpose, Word):
             raise ConfigError("--purpose: write lower-case letters, digits and underscores")
         patterns = dict.fromkeys(whole_pattern(each, member="*") for each in assets)
+        files = shared_files(patterns, purpose)
+        if tables and not patterns:
+            files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
+        files[POLICY_FILE] += tables
         with TemporaryDirectory() as made:
             folder = Path(made)
-            write_missing(folder, files := shared_files(patterns, purpose))
+            write_missing(folder, files)
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
+        names = [entry.name for entry in classes.classes]
+        for doubt in (doubt for source in sources for doubt in table_doubts(source.policy, (), (), names)):
+            raise ConfigError(f"nobody could approve an answer, because {doubt.message}; {doubt.hint}")
         drafts.digests_of(sources)
         drafts.require_readable(sources, [engine_id()])
         found = warnings_of(sources, classes, None) if policies else []
@@ -97,12 +112,27 @@ class Founding:
             del files[TAXONOMY_FILE]
         return cls(name, classes, sources, {} if policies else files)
 
+    def say_terms(self, at: Signer, members: int, guesses: list[str]) -> None:
+        """Print the terms of all tables, before anybody gets a code."""
+        tables = [terms for source in self.policies for terms in source.policy.tables]
+        for terms in tables:
+            steps.tell(
+                at,
+                f"Table {terms.name}, for pooled queries:",
+                *(f"  {line}" for line in terms_in_words(terms)),
+            )
+        if tables:
+            steps.tell(at, *guesses, absence_tolerated(members))
+        warn(guesses if at.as_json else [], strict=False)
+
     def keep_files(self) -> Path | None:
         """Write proposed rules into the current project, where `comity policy publish --coalition` reads them."""
         folder = Path(RULES_FOLDER, self.name)
         if not (self.files and re.fullmatch(r"\w[\w .-]*", self.name)):
             return None
-        if folder.exists() or not folder.with_name(POLICY_FILE).is_file():
+        # An asker needs no project, and has no other copy of the terms to edit.
+        has_place = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
+        if folder.exists() or not has_place:
             return None
         # The coalition is founded, whether the project can be written or not.
         with suppress(ConfigError):

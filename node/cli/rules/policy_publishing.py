@@ -113,7 +113,12 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
     doubts += newly_shared(hand, draft)
     doubts += (f"{change.asset} loses: {'; '.join(change.lost)}" for change in effects if change.lost)
     value["warnings"] = [
-        *name_warnings(files, taxonomy_file, known_members(hand.home.path, (), at.coalition)),
+        *name_warnings(
+            files,
+            taxonomy_file,
+            known_members(hand.home.path, (), at.coalition),
+            taxonomy_of(held, held.epochs[-1]),
+        ),
         *misspelt_assets(files, assets),
         *warnings_of(sources, classes or taxonomy_of(held, held.epochs[-1]), draft.draft),
     ]

@@ -1,0 +1,202 @@
+"""Proposes the terms of a table from a sample. The sample may be real data, and all members read the terms.
+
+So the terms list only values that `LEAST_GROUP` persons share, and as many persons lie at or beyond each edge of a bin.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from decimal import Decimal
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import LEAST_GROUP, Column, Terms
+from comity.protocol.toml_document import nearest
+from comity.protocol.toml_values import quote
+from comity.steps.pooling.fitting import as_text, fit
+from comity.steps.tables.pandas_types import pa, pc
+
+EACH_ROW: Final = "none"
+"""In place of the person's column: each row is a person."""
+LISTED_MAX: Final = 12
+"""A key with more values probably has further values at other sites."""
+_BINS: Final = 25
+_TAIL: Final = 50
+"""At least one person in so many lies beyond the outer edges."""
+_CATEGORY_CHARS_MAX: Final = 60
+_TWO_VALUES: Final = 2
+_ID: Final = "(id|identifier|key|nr|no|nbr|num|number|nummer|uuid|guid|pseudonym|hash)"
+_PERSON: Final = re.compile(
+    f"({_ID} )?(pat|patient|patienten|person|subject|subj|usubj|participant|respondent|customer|client|student|user"
+    f"|member|employee|individual)( ?({_ID}|code))?|pid|mrn|seqn|pseudonym"
+)
+_IDENTIFIER: Final = re.compile(f"(.* )?{_ID}|id .*|(case|visit|record|study|encounter)id")
+_ROW_NUMBER: Final = re.compile("|unnamed|index( level)?|row( ?names?)?")
+_FREE_TEXT: Final = re.compile("(.* )?(notes?|comments?|remarks?|text|bemerkung(en)?|notiz(en)?)")
+
+
+@dataclass(slots=True)
+class ProposedTable:
+    """Keys and measures, each with its value in TOML, and the other columns, each with the reason."""
+
+    person: str | None
+    keys: dict[str, str] = field(default_factory=dict[str, str])
+    measures: dict[str, str] = field(default_factory=dict[str, str])
+    left_out: dict[str, str] = field(default_factory=dict[str, str])
+
+
+def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> ProposedTable:
+    """Propose terms. `personal` are the columns with personal names, each with what it holds.
+
+    Raises:
+        ConfigError: the person's column is unknown or unclear.
+    """
+    proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
+    persons = pa.array(range(len(sample)))
+    if proposed.person:
+        fitted = fit(sample, Terms("sample", (), proposed.person), {}, {})
+        if fitted.misfits:
+            raise ConfigError(" ".join(fitted.misfits.values()))
+        persons = fitted.table[0]
+    for name in (name for name in sample.column_names if name != proposed.person):
+        if reason := personal.get(name) or _unfit_name(name):
+            proposed.left_out[name] = reason
+            continue
+        values, column_type = _typed(sample[name])
+        pairs = pa.table({"value": values, "person": persons}).drop_null()
+        if reason := _unfit_values(pairs, column_type):
+            proposed.left_out[name] = reason
+        else:
+            _add(proposed, name, pairs, column_type)
+    return proposed
+
+
+def _words(name: str) -> str:
+    return " ".join(re.findall(r"[^\W\d_]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name))).lower()
+
+
+def _distinct(values: Any) -> int:
+    try:
+        return len(values.drop_null().unique())
+    except pa.ArrowNotImplementedError:
+        return len(set(map(str, values.drop_null().to_pylist())))
+
+
+def _named_person(sample: Any, person: str) -> str | None:
+    names: dict[str, str | None] = {EACH_ROW: None, **{name.casefold(): name for name in sample.column_names}}
+    if person.casefold() not in names:
+        raise ConfigError(
+            f"--person {person}: the sample has no such column; {nearest(person, sample.column_names)}"
+        )
+    return names[person.casefold()]
+
+
+def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
+    names: list[str] = sample.column_names
+    likely = [
+        name for name in names if _PERSON.fullmatch(_words(name)) and _distinct(sample[name]) > _TWO_VALUES
+    ]
+    if len(likely) == 1:
+        return likely[0]
+    possible = (name for name in names if name in personal or _is_identifier(name))
+    if unclear := likely or [
+        name for name in possible if _distinct(sample[name]) < len(sample[name].drop_null())
+    ]:
+        raise ConfigError(
+            f"{' or '.join(unclear)} may identify a person, and the least group counts persons. Name the column with"
+            f" --person COLUMN, or write --person {EACH_ROW} if each row is another person"
+        )
+    return next((name for name in names if name.lower() == "id"), None)
+
+
+def _is_identifier(name: str) -> bool:
+    return any(pattern.fullmatch(_words(name)) for pattern in (_PERSON, _IDENTIFIER))
+
+
+def _unfit_name(name: str) -> str:
+    reasons = {
+        "an identifier": _is_identifier(name),
+        "a row number": _ROW_NUMBER.fullmatch(_words(name)) and not name.isdecimal(),
+        "free text": _FREE_TEXT.fullmatch(_words(name)),
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+def _typed(cells: Any) -> tuple[Any, str]:
+    """The values in the first type that an offer would accept them in, and that type. It is empty if none fits."""
+    columns = [
+        Column("value", "integer"),
+        Column("value", "float"),
+        Column("value", "date"),
+        Column("value", "boolean"),
+        Column("value", "text"),
+    ]
+    if pa.types.is_decimal(cells.type):
+        columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
+    for column in columns:
+        fitted = fit(pa.table({"value": cells}), Terms("sample", (column,)), {}, {})
+        if fitted.misfits:
+            continue
+        is_code = (
+            column.type in ("integer", "float")
+            and pc.any(pc.match_substring_regex(as_text(cells), "^0[0-9]")).as_py()
+        )
+        # A column with only `F` may be a sex.
+        is_letter = column.type == "boolean" and cells.type != pa.bool_() and _distinct(fitted.table[0]) == 1
+        return (as_text(cells), "text") if is_code or is_letter else (fitted.table[0], column.type)
+    return cells, ""
+
+
+def _unfit_values(pairs: Any, column_type: str) -> str:
+    values = pairs["value"]
+    if not len(values):
+        return "no values"
+    if not column_type:
+        return "values of another type"
+    distinct = _distinct(values)
+    if column_type == "text":
+        is_long = pc.mean(pc.utf8_length(values)).as_py() > _CATEGORY_CHARS_MAX
+        is_single = distinct > max(LISTED_MAX, _distinct(pairs["person"]) * 4 // 5)
+        return "free text or an identifier" if is_long or is_single else ""
+    if (column_type, distinct) == ("integer", max(len(values), LEAST_GROUP)):
+        return "a row number" if pc.max(values).as_py() - pc.min(values).as_py() < distinct else ""
+    return ""
+
+
+def _add(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
+    shared = pairs.group_by("value").aggregate([("person", "count_distinct")])
+    places = f", places = {pairs['value'].type.scale}" if column_type == "decimal" else ""
+    is_measure = column_type in ("integer", "decimal", "float") and len(shared) > _TWO_VALUES
+
+    def entry(more: str) -> str:
+        return f'{{ type = "{column_type}"{more} }}' if more else quote(column_type)
+
+    if is_measure:
+        proposed.measures[name] = entry(places + _bins(pairs, is_whole=column_type == "integer"))
+    if column_type == "integer" or not is_measure:
+        proposed.keys[name] = entry(places)
+    is_common = pc.min(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
+    # A single value, such as the name of the site, differs elsewhere.
+    if all((column_type == "text", is_common, 1 < len(shared) <= LISTED_MAX)):
+        proposed.keys[name] = f"[{', '.join(map(quote, sorted(shared['value'].to_pylist())))}]"
+
+
+def _bins(pairs: Any, *, is_whole: bool) -> str:
+    """Round edges, within the range that is left without the persons with the lowest and the highest values."""
+    ends = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
+    tail = max(LEAST_GROUP, len(ends) // _TAIL)
+    if len(ends) <= 2 * tail:
+        return ""
+    low, high = (
+        Decimal(str(ends[name].sort()[place].as_py()))
+        for name, place in (("value_min", tail), ("value_max", -tail - 1))
+    )
+    if not -(10**15) < float(low) < float(high) < 10**15:
+        return ""
+    least = max((high - low) / _BINS, Decimal(1 if is_whole else "1e-9"))
+    step = next(step for digit in (1, 2, 5, 10) if (step := Decimal(digit).scaleb(least.adjusted())) >= least)
+    start, end = math.ceil(low / step) * step, math.floor(high / step) * step
+    return f", bins = {{ from = {start:f}, to = {end:f}, step = {step:f} }}" if start < end else ""

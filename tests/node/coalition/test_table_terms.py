@@ -1,0 +1,141 @@
+"""The terms of tables: from a policy file or a sample, to the words that members read before they sign."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from comity.attestation.bundles.engine import ENGINES
+from comity.node.cli.membership.inviting import Founding
+from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.coalition.founding import digests_of, require_readable
+from comity.node.coalition.governance_files import NamedPolicy, read_policy
+from comity.protocol.editions import Edition
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import Column
+from command_line import comity
+from houses import draft, join, make_member, short_folder, sign
+
+POLICY = """\
+[[tables]]
+name = "visits"
+person = "patient_id"
+least_group = 10
+keys = { ward = "text", sex = ["female", "male"], age = "integer", died = [0, 1] }
+[tables.measures]
+age = { type = "integer", bins = { from = 0, to = 100, step = 50 } }
+cost = { type = "decimal", places = 2, bins = [0, 0.1, 100] }
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def written(text=POLICY):
+    Path("policy.toml").write_text(text)
+    return read_policy(Path("policy.toml"))
+
+
+def test_a_policy_needs_only_tables():
+    source = written()
+    policy = source.policy
+    assert policy.tables[0].columns[2:] == (
+        Column("age", "integer", key=True, measure=True, edges=("0", "50", "100")),
+        Column("died", "integer", key=True, values=("0", "1")),
+        Column("cost", "decimal", measure=True, places=2, edges=("0", "0.1", "100")),
+    )
+    assert [entry.data_class for entry in policy.assets] == ["answers", "pooled"]
+    assert (policy.critical, policy.purposes[0].name) == (("tables",), "research")
+    assert len(written(POLICY + '[[assets]]\npattern = "*/**"\ndata_class = "internal"').policy.assets) == 1
+    with pytest.raises(ConfigError, match="two policies describe the table visits"):
+        digests_of([source, NamedPolicy("other", policy)])
+    with pytest.raises(ConfigError, match=r"needs an upgrade.*coalition upgrade"):
+        require_readable(
+            [source], [engine for engine, edition in ENGINES.items() if edition == Edition.FOURTH]
+        )
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "error"),
+    [
+        ("person", "persons", ":3:.*did you mean person"),
+        ("= 10\n", "= 4\n", ":4:.*from 5"),
+        ('"text"', '"txt"', ":5:.*did you mean text"),
+        ("ward", "Patient_ID", ":5:.*person's column"),
+        ("ward", "Sex", "letter case"),
+        ("[0, 1]", '[0, "1"]', "one type"),
+        ("\nage", "\ndied", ":7:.*two values"),
+        ("from", "form", ":7:.*did you mean from"),
+        ("50", "0", "ascend"),
+        ("50", "0.001", "wider bins"),
+        ("0.1", "200", ":8:.*ascend"),
+        ("0.1", "nan", "18 digits"),
+        ("places = 2, ", "", "needs places"),
+        ("places", "place", "did you mean places"),
+        ('age = "integer"', 'age = "float"', "another type"),
+        ("least_group = 10", "askers = []", "one or more"),
+    ],
+)
+def test_a_mistake_is_named_with_its_line(right, wrong, error):
+    with pytest.raises(ConfigError, match=error):
+        written(POLICY.replace(right, wrong))
+
+
+def test_publishing_says_the_terms_their_changes_and_names_that_fit_nothing():
+    with short_folder() as place:
+        home = make_member(place, "north.example")
+        join(sign(draft([home]), home), home)
+
+        def published(text):
+            written(text)
+            return comity("policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path).output
+
+        assert "+ Questions may group and filter by sex: text; values female, male." in published(POLICY)
+        assert "at least 10 persons" in comity("coalition", "show", "--home", home.path).output
+        changed = POLICY.replace("least_group = 10", 'askers = ["nort.example"]\napproval = "data-stewart"')
+        output = published(changed + '[[releases]]\ndata_class = "pooled"\nrecipients = ["*"]')
+    assert re.findall(r"(.) A figure .* (\d+) persons", output) == [("-", "10"), ("+", "5")]
+    assert "female" not in output
+    for warning in ("did you mean north.example", "did you mean data-steward", "answers_unreleased"):
+        assert warning in output
+
+
+def sample(first="patient_id"):
+    rows = (
+        f"p{n // 6},{n},Name {n // 6},{'rare' if n < 24 else 'usual'},{'FM'[n // 6 % 2]},{n % 2},"
+        f"{20 + n // 6},{98765.5 if n < 24 else n / 4},2024-01-{n % 28 + 1:02},seen {n},0{n % 3}"
+        for n in range(360)
+    )
+    Path("Visits.csv").write_text(
+        "\n".join([f"{first},line,last_name,ward,sex,died,age,cost,day,story,area", *rows])
+    )
+    return ["Visits.csv"]
+
+
+def test_a_sample_gives_terms_without_rare_values_and_extremes():
+    text, notes = proposed_tables(sample(), [], "data-protection-officer")
+    (terms,) = read_policy(Founding.of("study", [], "research", [], None, text).keep_files()).policy.tables
+    assert (terms.name, terms.person, terms.approval) == ("visits", "patient_id", "data-protection-officer")
+    assert [(c.name, c.type, c.key, c.measure, c.values, c.edges[-1:]) for c in terms.columns] == [
+        ("ward", "text", True, False, (), ()),
+        ("sex", "text", True, False, ("F", "M"), ()),
+        ("died", "integer", True, False, (), ()),
+        ("age", "integer", True, True, (), ("74",)),
+        ("day", "date", True, False, (), ()),
+        ("area", "text", True, False, ("00", "01", "02"), ()),
+        ("cost", "float", False, True, (), ("85",)),
+    ]
+    assert "guessed that patient_id" in notes[0]
+    beside = Founding.of("study", ["export"], "research", [], None, text).policies[0].policy
+    assert (beside.tables, len(beside.assets)) == ((terms,), 3)
+    with pytest.raises(ConfigError, match="did you mean data-protection-officer"):
+        Founding.of("study", [], "research", [], None, text.replace("officer", "oficer"))
+
+
+def test_an_unclear_person_is_not_guessed():
+    with pytest.raises(ConfigError, match="case_no or last_name may identify a person"):
+        proposed_tables(sample("case_no"), [], "")
+    text, _ = proposed_tables(["a=Visits.csv", "b=Visits.csv"], ["CASE_NO", "none"], "")
+    assert [terms.person for terms in written(text).policy.tables] == ["case_no", None]

@@ -1,0 +1,249 @@
+"""Questions mean what they mean to DuckDB, or are refused with advice. No value makes a site's SQL fail."""
+
+import os
+import random
+import re
+import time
+from contextlib import suppress
+
+import duckdb
+import pytest
+from msgspec.structs import replace
+
+from comity.protocol.pooling.figures import Answer, Count, QuestionError, Row, Sum
+from comity.steps.pooling.compiler import compile_question, site_sql, table_named
+from comity.steps.pooling.result_table import require_runs, result_table
+from comity.steps.tables.duckdb_types import quoted
+from pooled_visits import VISITS, compiled
+
+GROUPS = """\
+ward; v.SEX; cost; bmi; date; died; "o""dd name"; age // 10 * 10; 10 * (age // 10); age // 5; floor(age/10)*10
+floor(age / 10.0)::int * 10; CAST(floor(bmi / 2.5) * 2.5 AS INT); floor(cost / 0.5); floor(bmi); year(date)
+quarter(date); extract(month FROM date); date_part('year', date); year(date) // 5 * 5
+date_trunc('quarter', date)::date; age >= 65; date_trunc('MONTH', date)::date; strftime(date, '%Y-%m')
+substr(ward, 1, 1); coalesce(ward, 'it''s'); if(died, 1, 0)
+CASE WHEN age < 18 THEN 'child' WHEN age BETWEEN 18 AND 64 THEN 'adult' END
+CASE sex WHEN 'male' THEN 0.5 ELSE 1 END; CASE WHEN age > 60 THEN 60 ELSE age END; floor(bmi / 0.001) * 0.001
+died::int; age::varchar"""
+FILTERS = """\
+died; NOT died; died IS NOT TRUE; died = 1; ward IS NOT NULL; ward NOT IN ('a1', 'x'''); 1=1 AND 30 < age
+age NOT BETWEEN -5 AND 40.5; (age < 20 OR age > 60) AND sex != 'male'; year(date) = 2024
+date >= DATE '2024-01-01'; date < '2024-03-01'; ward LIKE 'a%'; ward NOT LIKE 'a%'; cost > .5
+cost IN (999999999999999999, 1.250000000000000001, 2.5); bmi < 2.5e1; age // 10 * 10 = 20
+age > 0.000000000000000001; age = '21'; NOT (age < 9 OR age IS NULL); cost < 1_000
+date_trunc('year', date) = '2024-01-01'; age // 7 * 7 < 999999999999999999"""
+QUESTIONS = [
+    *(
+        f"SELECT {group} AS g, count(*) FROM visits v GROUP BY ALL ORDER BY g"
+        for group in re.split("; |\n", GROUPS)
+    ),
+    *(f"SELECT count(*) FROM visits WHERE {test}" for test in re.split("; |\n", FILTERS)),
+    (
+        "-- table 1\nselect ward, /* all */ count(distinct patient) n, count(age), from Visits group by"
+        " 1 order by all desc; -- end"
+    ),
+    (
+        "SELECT sex, sum(cost), sum(days), mean(bmi), variance(age), var_pop(age), stddev(cost),"
+        " stddev_pop(bmi) FROM visits GROUP BY sex ORDER BY 1"
+    ),
+    (
+        "SELECT ward, count(1) n, round(100.0 * sum(days) / n, 1), -avg(age)::decimal(9, 2), stddev(age)"
+        " / sqrt(n) FROM visits GROUP BY ward ORDER BY ward NULLS FIRST LIMIT 3 OFFSET 1"
+    ),
+    (
+        "SELECT age // 10 AS band, avg(days) AS days FROM visits WHERE band > 1 GROUP BY band HAVING"
+        " days > 4 AND NOT count(*) < 9 ORDER BY days DESC, 1"
+    ),
+    (
+        "SELECT ward, upper(ward) || '!', 'x' AS text, sum(days) // 7 FROM visits GROUP BY ALL HAVING"
+        " ward IN ('a1', 'a2') ORDER BY sum(age), 1"
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def database():
+    columns = ", ".join(f"{quoted(column.name)} {column.sql_type}" for column in VISITS.columns)
+    with duckdb.connect(config={"threads": 1}) as connection:
+        yield connection.execute(f"""
+            CREATE TABLE visits (patient INT, {columns}); CREATE TABLE extremes AS FROM visits;
+            INSERT INTO visits SELECT i // 4, ['a1', 'a2', 'b'][i % 4], ['female', 'male'][i % 3],
+                nullif(i % 97 - 12, 3),
+                DATE '2023-06-01' + 3 * i::INT, [true, false][i % 5], 18 + i / 16,
+                i % 9 * 1.25, i % 11, 'o' FROM range(200) t(i);
+            INSERT INTO extremes (age, date, bmi, cost) VALUES
+                (9223372036854775807, '5881580-07-10', '1.7976931348623157e308', 9999999999999999.99),
+                (-9223372036854775808, '5877642-06-25 (BC)', '-1.7976931348623157e308', -9999999999999999.99),
+                (0, 'infinity', 'nan', 0), (NULL, '-infinity', 'inf', NULL), (1, '0001-01-01', '5e-324', 0.01)""")
+
+
+def unchecked_answer(database, plan, site):
+    forms = {
+        "rows": "count(*)",
+        "persons": "count(DISTINCT patient)",
+        "values": "count({0})",
+        "sum": "[sum({0})::TEXT, count({0})::TEXT]",
+        "squares": "[(var_pop({0}) * count({0}))::TEXT, count({0})::TEXT]",
+    }
+    items = [
+        *(f"({group.sql})::TEXT" for group in plan.groups),
+        *(forms[figure.kind].format(figure.column) for figure in plan.figures),
+    ]
+    query = f"SELECT {', '.join(items)} FROM visits WHERE {site} AND {plan.where or 'true'} GROUP BY ALL"
+    keys = len(plan.groups)
+    rows = (
+        Row(
+            row[:keys],
+            tuple(
+                Sum(*cell) if isinstance(cell, list) else Count(str(cell), str(cell)) for cell in row[keys:]
+            ),
+        )
+        for row in database.execute(query).fetchall()
+    )
+    return Answer(plan, 5, tuple(rows), no_others=True)
+
+
+def run_on_extremes(database, plan):
+    items = ", ".join([*(f"({group.sql})::TEXT" for group in plan.groups), "1"])
+    database.execute(f"SELECT {items} FROM extremes WHERE {plan.where or 'true'}").fetchall()
+
+
+@pytest.mark.parametrize("sql", QUESTIONS)
+def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql):
+    question = compile_question(sql, [replace(VISITS, zeros=True)])
+    given = {
+        site: unchecked_answer(database, question.plan, site) for site in ("patient < 20", "patient >= 20")
+    }
+    result = result_table(question, given)
+    values = [
+        value for row in result.table.select(result.headings[:-2]).to_pylist() for value in row.values()
+    ]
+    expected = [value for row in database.execute(sql).fetchall() for value in row]
+    assert values == [
+        pytest.approx(value, rel=1e-12) if isinstance(value, float) else value for value in expected
+    ]
+    assert {row[-1] for row in result.texts} == {"yes"}
+    assert table_named(sql) == "visits"
+    run_on_extremes(database, question.plan)
+
+
+def test_the_plan_has_one_text_and_its_explanation_runs(database):
+    plan = compiled(
+        "SELECT AGE//10*10, stddev(days), median(age), percentile_cont(.25) WITHIN GROUP (ORDER BY age)"
+        " FROM visits WHERE 'male'==sex GROUP BY 1"
+    ).plan
+    assert (plan.columns, plan.where, plan.groups[0].sql) == (
+        ("sex", "age", "days"),
+        "\"sex\" = 'male'",
+        '("age" // 10 * 10)',
+    )
+    assert [figure.kind for figure in plan.figures] == ["sum", "squares", "bins"]
+    assert database.execute(site_sql(plan, VISITS)).fetchall()
+
+
+REFUSED = {
+    **{
+        f"SELECT {item} FROM visits GROUP BY ALL": advice
+        for item, advice in {
+            "max(age)": "quantile_cont",
+            "*": "no rows",
+            "ward": "add an aggregate",
+            "sum(days * 2)": "bare column",
+            "sum(days, 2)": "bare column",
+            "count(*) FILTER (WHERE died)": "WHERE, or group",
+            "patient, count(*)": "identifies a person",
+            "avg(dyas)": "did you mean days",
+            "count(DISTINCT ward)": "count(DISTINCT patient)",
+            "sum(DISTINCT days)": "distinct values",
+            "avg(died)": "not a measure",
+            "median(days)": "needs bins",
+            "quantile_cont(age, 1)": "below 1",
+            "sum(count(*)) OVER ()": "from the result",
+            "age // 1 * 99999, count(*)": "age // 10 * 10",
+            "age // -1, count(*)": "age // 10",
+            "ward::int, count(*)": "left(ward",
+            "DISTINCT ward, count(*)": "GROUP BY ALL",
+            "getenv('HOME'), count(*)": "the function",
+            "other.ward": "no table",
+            "sum(days ORDER BY age)": "within brackets",
+            "CASE WHEN died THEN 1 ELSE 'x' END, count(*)": "one type",
+            "ward, sqrt(ward), count(*)": "cannot be computed",
+        }.items()
+    },
+    **{
+        f"SELECT count(*) FROM visits{rest}": advice
+        for rest, advice in {
+            "s": "did you mean visits",
+            " JOIN b USING (x)": "one table",
+            ", b": "one table",
+            "; DROP TABLE visits": "one SELECT",
+            " WHERE died OR age > 3": "group by both",
+            " WHERE NOT (died AND age > 3)": "one key",
+            " WHERE days > 3": "is a measure",
+            " WHERE sex = 'Female'": "did you mean female",
+            ' WHERE sex = "male"': "single quotes",
+            " WHERE ward = 1": "single quotes",
+            " WHERE age = NULL": "IS NULL",
+            " WHERE date = '2024-02-30'": "a day",
+            " WHERE age IN (SELECT 1)": "one SELECT",
+            " WHERE age + 1 > 2": "do not compute",
+            " WHERE patient = 1": "identifies",
+            " WHERE count(*) > 1": "HAVING",
+            " WHERE ward = 'a": "close each",
+            " GROUP BY ROLLUP (ward)": "totals",
+            " ORDER BY 2": "no item 2",
+            " LIMIT -1": "whole number",
+            " v(a, b)": "form of SQL",
+        }.items()
+    },
+}
+
+
+@pytest.mark.parametrize("sql", REFUSED)
+def test_a_refusal_says_what_to_write(sql):
+    with pytest.raises(QuestionError, match=re.escape(REFUSED[sql])):
+        require_runs(compiled(sql))
+
+
+def test_no_text_takes_long():
+    doubled = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
+    texts = [f"count(*) AS a0, {doubled}", "1" + " + 1" * 4_000, "age" + "::int" * 3_000, "a." * 9_000 + "a"]
+    for begin, end in (
+        ("(", ")"),
+        ("date(", ")"),
+        ("1::decimal(", ")"),
+        ("ARRAY[", "]"),
+        ("NOT ", ""),
+        ("- ", ""),
+        ("if ", ""),
+        ("CASE ", " WHEN 1 THEN 1 WHEN 2 THEN 2 END"),
+        ("CAST(", " AS INT)"),
+        ("CASE END + ", ""),
+        ("ALL ", ""),
+    ):
+        texts += (
+            begin * depth + f"age IN ({'1,' * 500}1)" + end * depth
+            for depth in (11, 60, 18_000 // len(begin + end))
+        )
+    for text in texts:
+        began = time.thread_time()
+        with pytest.raises(QuestionError):
+            compiled(f"SELECT {text} FROM visits")
+        assert time.thread_time() - began < 2, text[:40]
+
+
+def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
+    rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "3000"))
+    dice, plans = random.Random(rounds), set()
+    questions = [re.findall(r"'[^']*'|[\w.]+|//|::|[<>!]=|\S", sql) for sql in (*QUESTIONS, *REFUSED)]
+    for _ in range(rounds):
+        words = list(dice.choice(questions))
+        for _ in range(dice.randint(1, 2)):
+            other = dice.choice(questions)
+            place, start = dice.randrange(len(words)), dice.randrange(len(other))
+            words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
+        with suppress(QuestionError):
+            plans.add(compiled(" ".join(words)).plan)
+    assert len(plans) > 40
+    for plan in plans:
+        run_on_extremes(database, plan)

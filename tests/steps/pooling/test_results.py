@@ -1,0 +1,214 @@
+"""Pooled figures and the asker's result: a partial table never looks whole."""
+
+import decimal
+import math
+import random
+import subprocess
+import sys
+from bisect import bisect_right
+from fractions import Fraction
+from itertools import pairwise
+
+import msgspec
+import pyarrow.parquet as pq
+import pytest
+
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.pooling.figure_tables import figure_table
+from comity.protocol.pooling.figures import Bins, Count, Sum, Withheld
+from comity.protocol.pooling.merging import decode_answer_file, pool_answers, quantile_bounds
+from comity.steps.pooling.result_table import result_table, write_result
+from pooled_visits import VISITS, answers, compiled
+
+
+def by_ward(items, rest=""):
+    return compiled(f"SELECT ward, {items} FROM visits GROUP BY ward {rest}")
+
+
+def result_of(items, *sites, rest="", **options):
+    question = by_ward(items, rest)
+    return result_table(question, answers(question, *sites), **options)
+
+
+def test_small_groups_and_missing_sites_make_ranges():
+    items, sites = (
+        "count(DISTINCT patient) n, count(*), avg(days), sum(days) / n",
+        ({"x": [30, 40, Sum("100", "40")]}, {}, {}),
+    )
+    result = result_of(items, *sites)
+    assert result.texts == (("x", "30 to 38", "at least 40", "2.5 (1 of 3)", "not computed", "1 of 3", "no"),)
+    assert list(result.table.to_pylist()[0].values()) == [
+        "x",
+        None,
+        30,
+        38,
+        None,
+        40,
+        None,
+        2.5,
+        None,
+        1,
+        False,
+    ]
+    assert result_of(items, {}).table.schema == result.table.schema
+    partial = result_of(items, sites[0], missing=["z"])
+    assert partial.texts == (
+        ("x", "at least 30", "at least 40", "2.5 (1 of 2)", "not computed", "1 of 2", "no"),
+    )
+    assert "no answer of z" in partial.notes[0]
+    each_row = msgspec.structs.replace(VISITS, person=None)
+    assert pool_answers(each_row, answers(by_ward(items), *sites)).rows[0].cells[1].high == "48"
+
+
+def test_one_sites_sum_is_not_divided_by_the_count_of_two():
+    result = result_of(
+        "sum(days) / count(*), coalesce(sum(days), 0)",
+        {"x": [Sum("50", "10"), 10]},
+        {"x": [Withheld("earlier"), 10]},
+        by_site=True,
+    )
+    assert result.texts == (
+        ("all", "x", "not computed", "50 (1 of 2)", "1 of 2", "no"),
+        ("a", "x", "5", "50", "1 of 1", "yes"),
+        ("b", "x", "withheld", "withheld", "0 of 1", "no"),
+    )
+    assert "earlier question at b." in " ".join(result.notes)
+
+
+@pytest.mark.parametrize(
+    ("having", "rows", "is_open"),
+    [
+        ("n >= 30", 1, False),
+        ("n > 34", 0, False),
+        ("n > 33", 1, True),
+        ("NOT n < 35", 0, False),
+        ("n = 35", 0, False),
+        ("n <> 31", 1, True),
+        ("n NOT BETWEEN 30 AND 34", 0, False),
+        ("n > 31 AND ward = 'y'", 0, False),
+        ("n > 31 OR ward = 'x'", 1, False),
+        ("n * -1 > -32", 1, True),
+    ],
+)
+def test_having_keeps_a_row_that_a_range_leaves_open(having, rows, is_open):
+    result = result_of("count(DISTINCT patient) n", {"x": [30]}, {}, rest=f"HAVING {having}")
+    assert (len(result.texts), "HAVING" in " ".join(result.notes)) == (rows, is_open)
+
+
+def test_pooled_bytes_depend_on_no_order_and_no_context():
+    given = answers(
+        by_ward("var_samp(bmi)"),
+        {"x": [Sum("5e9", "5"), Sum("4.0", "5")]},
+        {"x": [Sum("6000000006", "6"), Sum("5", "6")]},
+    )
+    with decimal.localcontext(prec=2):
+        pooled = pool_answers(VISITS, dict(reversed(given.items())))
+    assert pooled == pool_answers(VISITS, given)
+    assert msgspec.json.encode(pooled.rows) == (
+        b'[[["x"],[{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11000000006","values":"11"},'
+        b'{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11.'
+        + b"72" * 23
+        + b'73","values":"11"}]]]'
+    )
+
+
+def test_the_range_of_a_quantile_holds_it_however_sites_join_bins():
+    dice, question = random.Random(1), by_ward("median(age)")
+    for _ in range(300):
+        sites, ages = [], []
+        for _ in range(2):
+            ages += (own := dice.choices((5, 20, 39, 40, 40, 41, 59, 60), k=dice.randint(1, 9)))
+            ends = [-1, *sorted(dice.sample(range(4), dice.randint(2, 4))), 4]
+            counts = {
+                last: sum(before < bisect_right((20, 40, 41, 60), age) <= last for age in own)
+                for before, last in pairwise(ends)
+            }
+            runs = (
+                (last, Count(str(max(0, n - dice.choice((0, 0, 2)))), str(n + dice.choice((0, 0, 2)))))
+                for last, n in counts.items()
+            )
+            sites.append({"x": [Bins(tuple(runs))]})
+        share = Fraction(dice.randint(1, 9), 10)
+        low, high = quantile_bounds(
+            VISITS.column("age"), pool_answers(VISITS, answers(question, *sites)).rows[0].cells[0], share
+        )
+        place = share * (len(ages) - 1)
+        assert (low or 0) <= sorted(ages)[math.floor(place)] <= sorted(ages)[math.ceil(place)] <= (high or 99)
+
+
+ITEMS = "count(*), stddev(days), round(median(age)), quantile_disc(age, 0.9)"
+BINS = Bins(((1, Count("5", "5")), (2, Count("9", "9")), (4, Count("6", "6"))))
+SITE = {"x\x1b": [Count("20", "23", "earlier"), Sum("50", "20"), Sum("76", "20"), BINS]}
+
+
+def test_an_officer_sees_all_of_an_answer():
+    table = figure_table(VISITS, pool_answers(VISITS, answers(by_ward(ITEMS), SITE)))
+    assert dict(zip(table.headings, (cell.text for cell in table.rows[0]), strict=True)) == {
+        "ward": "x_x001B_",
+        "rows": "20 to 23",
+        "sum of days": "50",
+        "values in sum of days": "20",
+        "mean of days": "2.5",
+        "variance of days": "4",
+        "median of age": "40",
+        "bins of age": "below 40: 5; from 40 to below 41: 9; from 41: 6",
+        "sites": "1 of 1",
+        "exact": "no",
+    }
+    assert (table.rows[0][1].low, table.rows[0][1].high) == (20, 23)
+    assert result_of(ITEMS, SITE).texts[0][1:5] == ("20 to 23", "2", "40", "at least 41")
+
+
+@pytest.mark.parametrize(
+    ("true", "false"),
+    [
+        (b'"23"', b'"19"'),
+        (b'"76"', b'"-1"'),
+        (b'"50"', b'"0.5"'),
+        (b'"50"', b'"1e99"'),
+        (b'"values":"20"', b'"values":"21"'),
+        (b"[4,", b"[5,"),
+        (b"[2,", b"[1,"),
+        (b'[["x', b'[[null,"x'),
+        (b'"text"', b'"date"'),
+        (b'"rows"}', b'"bins"}'),
+        (b'"least', b'"no_others":true,"least'),
+        (b'"where":""', b'"where":"x"'),
+        (b'"x', b'"\xff'),
+    ],
+)
+def test_an_inconsistent_answer_is_refused(true, false):
+    honest = answers(by_ward(ITEMS), SITE)["a"]
+    data = msgspec.json.encode(honest)
+    assert decode_answer_file(data) == honest
+    with pytest.raises(DecodeError):
+        pool_answers(VISITS, {"a": honest, "b": decode_answer_file(data.replace(true, false, 1))})
+
+
+def test_files_have_distinct_names_and_no_formulas(tmp_path):
+    result = result_of("count(*) n, sum(days) n_low, avg(days) AS Sites", {'=1;@"\0': [5, Sum("-5", "5")]})
+    write_result(result, tmp_path / "r.csv")
+    write_result(result, tmp_path / "r.parquet")
+    assert (tmp_path / "r.csv").read_text().splitlines() == [
+        '"ward","n","n_low","n_high","n_low_1","Sites_1","sites","exact"',
+        '"\'=1;\'@""\0",5,5,5,-5,-1.0,1,true',
+    ]
+    assert pq.ParquetFile(tmp_path / "r.parquet").read() == result.table
+    (tmp_path / "folder.csv").mkdir()
+    for name in ("r.xlsx", "absent/r.csv", "folder.csv"):
+        with pytest.raises(ConfigError):
+            write_result(result, tmp_path / name)
+    assert len(list(tmp_path.iterdir())) == 3
+
+
+def test_the_compiler_needs_no_duckdb_and_a_result_no_pandas():
+    program = f"""
+import sys; sys.path[:0] = {sys.path!r}
+from pooled_visits import answers, compiled
+question = compiled("SELECT date, count(*) FROM visits GROUP BY 1")
+assert not {{"duckdb", "pyarrow"}} & sys.modules.keys()
+from comity.steps.pooling.result_table import result_table
+result_table(question, answers(question, {{"2024-01-01": [5]}}))
+assert "pandas" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

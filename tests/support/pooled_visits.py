@@ -1,0 +1,39 @@
+"""The terms of a table with every type of column, and answers to questions about it."""
+
+from comity.protocol.pooling.figures import Answer, Count, Row
+from comity.protocol.pooling.terms import Column, Terms
+from comity.steps.pooling.compiler import compile_question
+
+VISITS = Terms(
+    "visits",
+    (
+        Column("ward", "text", key=True),
+        Column("sex", "text", key=True, values=("female", "male")),
+        Column("age", "integer", key=True, measure=True, edges=("20", "40", "41", "60")),
+        Column("date", "date", key=True),
+        Column("died", "boolean", key=True),
+        Column("bmi", "float", key=True, measure=True),
+        Column("cost", "decimal", key=True, measure=True, places=2),
+        Column("days", "integer", measure=True),
+        Column('O"dd name', "text", key=True),
+    ),
+    person="patient",
+)
+
+
+def compiled(sql):
+    return compile_question(sql, [VISITS])
+
+
+def answers(question, *sites):
+    """The answers of the sites a, b, c. Each has its cells by one group's value; an integer is an exact count."""
+
+    def row(group, cells):
+        return Row(
+            (group,), tuple(Count(str(cell), str(cell)) if isinstance(cell, int) else cell for cell in cells)
+        )
+
+    return {
+        name: Answer(question.plan, 5, tuple(row(*pair) for pair in site.items()))
+        for name, site in zip("abc", sites, strict=False)
+    }
