@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -18,7 +19,6 @@ from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
 from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Obligation
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
@@ -54,10 +54,6 @@ def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
     return [f"{member if domain == '*' else domain}/{path}" for path in paths]
 
 
-def entry_for(policy: Policy, asset: str) -> AssetRule | None:
-    return next((entry for entry in policy.assets if pattern_matches(entry.pattern, asset)), None)
-
-
 def classes_in(entry: AssetRule, name: str) -> set[str]:
     """The classes that an entry gives to a column, or to all columns of a wildcard."""
     if listed := {column.column_class for column in entry.columns if column.name == name}:
@@ -80,12 +76,14 @@ class Protections:
         dropped: the classes of columns that its rules always drop.
         obligations: those that always hold. A replacement stands once for each column.
         conditional: by their meaning, the ids of the other `forbid` rules that can apply.
+        rules_on: by the class of a column, the ids of all `forbid` rules that can apply to it.
     """
 
     entry: AssetRule
     dropped: set[str] = field(default_factory=set[str])
     obligations: list[Obligation] = field(default_factory=list[Obligation])
     conditional: dict[str, str] = field(default_factory=dict[str, str])
+    rules_on: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict[str, set[str]](set))
 
     @classmethod
     def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
@@ -105,10 +103,13 @@ class Protections:
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
             state["column_class"] = Text("column class", only=frozenset([name]))
+            if not possible_from(state, premises, written.policy):
+                continue
+            self.rules_on[name].add(written.rule.id)
             if effects.mode is Mode.RESTRICT and certain_from(state, premises, written.policy):
                 self.dropped.update([name] if premises.action == "include" else [])
                 self.obligations += (single for term in effects.obliges for single in _by_column(term))
-            elif possible_from(state, premises, written.policy):
+            else:
                 self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
 
     def drops(self, name: str) -> bool:
@@ -192,7 +193,7 @@ class Comparison:
         """As `gained`, and the changes between a mask and a drop."""
         before, after = (
             Protections.of(policy.rules, entry, asset, ()).obligations
-            if (entry := entry_for(policy, asset))
+            if (entry := policy.entry_for(asset))
             else []
             for policy in (self.before, self.after)
         )
@@ -203,7 +204,7 @@ class Comparison:
             if term.code == FIXED and term not in after
             for name in columns_of(term.parameters)
         )
-        entry = entry_for(self.after, asset)
+        entry = self.after.entry_for(asset)
         dropped = (
             f"drop {name}"
             for name in masked
@@ -212,13 +213,25 @@ class Comparison:
         )
         return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
 
+    def wider_permits(self) -> list[str]:
+        """The ids of the `permit` rules that may allow more than the earlier ones."""
+        before, after = (
+            [written for written in examine(policy.rules).written if written.rule.effect == "permit"]
+            for policy in (self.before, self.after)
+        )
+        return [
+            new.rule.id
+            for new in after
+            if not all(any(_covers(old, new, action) for old in before) for action in new.rule.actions)
+        ]
+
     def lost_by_name(self, asset: str, name: str) -> list[str]:
         """The protections that an asset loses under another name."""
         return [phrase for phrase in self._only_in(self.before, self.after, asset, name) if phrase != GOVERN]
 
     def classes_gained(self, assets: Iterable[str]) -> set[str]:
         """The classes that further columns of some assets get."""
-        entries = ((entry_for(self.before, asset), entry_for(self.after, asset)) for asset in assets)
+        entries = ((self.before.entry_for(asset), self.after.entry_for(asset)) for asset in assets)
         return {
             name
             for before, after in entries
@@ -231,7 +244,7 @@ class Comparison:
 
     def withheld_by(self, inherited: set[str], asset: str) -> list[str]:
         """The protections that an asset gains if further columns inherit some classes. Listed columns inherit none."""
-        entry = entry_for(self.after, asset) if inherited else None
+        entry = self.after.entry_for(asset) if inherited else None
         if entry is None or entry.columns:
             return []
         effects = Protections.of(self.after.rules, entry, asset, inherited)
@@ -240,7 +253,7 @@ class Comparison:
 
     def _only_in(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
         renamed = renamed or asset
-        entry, counterpart = entry_for(policy, asset), entry_for(other, renamed)
+        entry, counterpart = policy.entry_for(asset), other.entry_for(renamed)
         if entry is None:
             return []
         phrases = [GOVERN] if counterpart is None else []
@@ -255,6 +268,17 @@ class Comparison:
         ):
             phrases.append("limit its copies for partners")
         return list(dict.fromkeys(phrases))
+
+
+def _covers(old: Written, new: Written, action: str) -> bool:
+    """Whether a `permit` surely allows all requests of an action that another one allows."""
+    if action not in old.rule.actions:
+        return False
+    if old.rule.unconditional:
+        return True
+    if any(old.policy[part] != new.policy[part] for part in ("principal", "resource")):
+        return False
+    return all(clause in new.policy["conditions"] for clause in old.policy["conditions"])
 
 
 def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:

@@ -198,8 +198,10 @@ def table_doubts(
         ]
         for entry in fitting[:1]:
             if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
-                hint = f'to each policy with [[releases]], add one with data_class = "{entry.data_class}" and recipients = ["*"]'
-                message = f"no release covers the answers about {terms.name}, so none can leave a site"
+                hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
+                message = (
+                    f"the releases of a policy do not cover the answers about {terms.name}, so none can leave"
+                )
                 yield Doubt(("tables", place, "name"), "answers_unreleased", message, hint)
 
 

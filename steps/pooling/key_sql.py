@@ -166,9 +166,9 @@ class _Key:
         dividend, divisor = self.value(operand), self._width(width, "[0-9]+" if is_whole else "[0-9.]+")
         if dividend.type not in (("integer",) if is_whole else _NUMERIC):
             raise self._refusal()
-        if self._width(factor or width, "[0-9.]+") != divisor:
+        if self._width(width if factor is None else factor, "[0-9.]+") != divisor:
             raise self._refusal()
-        scaled = f" * {divisor}" if factor else ""
+        scaled = f" * {divisor}" if factor is not None else ""
         if is_whole:
             return Group(f"({dividend.sql} // {divisor}{scaled})", "integer")
         return Group(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")

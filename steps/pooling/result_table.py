@@ -108,7 +108,7 @@ def result_table(
     names, headings = _names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
-        source = sources[row["source"]]
+        source = sources[int(row["source"])]
         cells = [_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
@@ -225,7 +225,7 @@ def _cells_of(
 
 def _text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
     node = ranges.compiled.outputs[place][1]
-    cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[row["place"]].cells)]
+    cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[int(row["place"])].cells)]
     basis = basis_text(cells[0], len(source.sites) + len(source.missing)) if cells else ""
     value, low, high = (_shown(row.get(f"out_{place}{suffix}")) for suffix in ("", "_low", "_high"))
     if (low, high) != (None, None):

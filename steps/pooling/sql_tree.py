@@ -100,7 +100,7 @@ class Node:
             raise QuestionError(TOO_DEEP)
 
     def walk(self) -> Iterator[Node]:
-        waiting = [self]
+        waiting: list[Node] = [self]
         while waiting:
             yield (node := waiting.pop())
             waiting += reversed(node.parts)

@@ -18,7 +18,7 @@ from comity.node.clock import DAY_S
 from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.spelling import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
@@ -85,7 +85,7 @@ def _change(
     problem = _have_signed(hand) if home.governed.exists() else ""
     noted = read_noted(home)
     warnings = [
-        f"no policy covers {each}: is the name right?"
+        f"no policy covers {assets_as_written(each)}: is the name right?"
         for each in wholes
         if noted
         and "*" not in each
@@ -144,7 +144,7 @@ def _in_words(patterns: list[str]) -> str:
 
     if not patterns:
         return "No asset is in audit mode: policy is enforced for all assets that it covers."
-    return f"In audit mode: {Observed(tuple(patterns)).words()}."
+    return f"In audit mode: {assets_as_written(Observed(tuple(patterns)).words())}."
 
 
 @command(
@@ -255,9 +255,9 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
 def _together(commands: Sequence[str]) -> list[str]:
     """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     # The API and --json keep the former name, which programs may compare.
-    each = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
-    names = [command.removeprefix(_END) for command in each if command.startswith(_END)]
-    return [_END + " ".join(names)] if names and len(names) == len(each) else each
+    renamed = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
+    names = [command.removeprefix(_END) for command in renamed if command.startswith(_END)]
+    return [_END + " ".join(names)] if names and len(names) == len(renamed) else renamed
 
 
 def _run_counts(same: Sequence[ObservationEntry]) -> list[int]:

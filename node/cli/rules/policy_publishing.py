@@ -41,7 +41,7 @@ from comity.node.coalition.governance_names import misspelt_assets, name_warning
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.policy_mistakes import Foreseen, check_lines, require_known_classes
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
-from comity.node.coalition.protections import Comparison, entry_for, examples_of
+from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.signed_successors import note_drafted
 from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.view import changes_of, policies_of, taxonomy_of
@@ -88,6 +88,11 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
             )
             doubts += check_lines(source, cache(partial(_foreseen, hand, form, source.policy, assets)))
             effects += _effects(before.get(source.name), source, assets, held.in_force)
+            if source.name in before:
+                doubts += (
+                    f"The rule {rule} may permit steps or columns that {source.name} has refused so far"
+                    for rule in Comparison(before[source.name], source.policy).wider_permits()
+                )
         author = hand.organization(at.organization_key, held.coalition)
         draft = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
     changes, epoch = changes_of(draft), len(held.epochs)
@@ -127,7 +132,7 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
         _say_changes(Console(), value, effects, [policy.name for policy in staying])
     _confirm(at, doubts, yes=yes)
     value |= _bring_into_force(hand, draft, sign_draft(draft, author, read_card(hand.home.card), now()))
-    show(value, at.as_json, lambda out: _say_published(out, value))
+    show(value, at.as_json, lambda out: _say_published(out, value, has_partners=len(held.in_force) > 1))
 
 
 def _own_coalitions(hand: Hand) -> list[str]:
@@ -175,7 +180,7 @@ def _foreseen(
 ) -> list[Foreseen]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
     own, result = f"{hand.config().member}/", list[Foreseen]()
-    names = sorted(asset for asset in assets if asset.startswith(own) and entry_for(policy, asset) is entry)
+    names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) is entry)
     for asset in names[:FORESEEN_MAX]:
         with suppress(NodeError):
             if versions := newest_lineage(hand.reader(), asset):
@@ -263,8 +268,8 @@ def _is_told_by_assets(change: dict[str, Any]) -> bool:
     return change["what"] in ("asset", "sentence")
 
 
-def _say_published(out: Console, value: dict[str, Any]) -> None:
-    say_outdated(out, value["outdated"] or [], value["epoch"])
+def _say_published(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
+    say_outdated(out, value["outdated"], value["epoch"], has_partners=has_partners)
     if value["in_force"]:
         out.print(
             f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."

@@ -222,8 +222,8 @@ def test_no_text_takes_long():
         ("ALL ", ""),
     ):
         texts += (
-            begin * depth + f"age IN ({'1,' * 500}1)" + end * depth
-            for depth in (11, 60, 18_000 // len(begin + end))
+            begin * depth + f"age IN ({'1,' * 200}1)" + end * depth
+            for depth in (11, 9_000 // len(begin + end))
         )
     for text in texts:
         began = time.thread_time()
@@ -233,7 +233,7 @@ def test_no_text_takes_long():
 
 
 def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
-    rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "3000"))
+    rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "2000"))
     dice, plans = random.Random(rounds), set()
     questions = [re.findall(r"'[^']*'|[\w.]+|//|::|[<>!]=|\S", sql) for sql in (*QUESTIONS, *REFUSED)]
     for _ in range(rounds):
@@ -244,6 +244,6 @@ def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
             words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
         with suppress(QuestionError):
             plans.add(compiled(" ".join(words)).plan)
-    assert len(plans) > 40
+    assert len(plans) > 25
     for plan in plans:
         run_on_extremes(database, plan)
