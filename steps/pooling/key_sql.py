@@ -151,6 +151,7 @@ class _Key:
 
     def _bins(self, node: Node, factor: Node | None = None) -> Group:
         """A quotient, which may be multiplied by its own divisor."""
+        factors = [] if factor is None else [factor]
         match node, factor:
             case Node("*", (Node("number") as width, quotient) | (quotient, width)), None:
                 return self._bins(quotient, width)
@@ -166,9 +167,9 @@ class _Key:
         dividend, divisor = self.value(operand), self._width(width, "[0-9]+" if is_whole else "[0-9.]+")
         if dividend.type not in (("integer",) if is_whole else _NUMERIC):
             raise self._refusal()
-        if self._width(width if factor is None else factor, "[0-9.]+") != divisor:
+        if any(self._width(number, "[0-9.]+") != divisor for number in factors):
             raise self._refusal()
-        scaled = f" * {divisor}" if factor is not None else ""
+        scaled = f" * {divisor}" if factors else ""
         if is_whole:
             return Group(f"({dividend.sql} // {divisor}{scaled})", "integer")
         return Group(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
