@@ -104,7 +104,11 @@ def _of_answer(core: Core, home: Home, record: SignedRecord, now: int) -> list[L
     figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
     note = "This is all that would leave. Groups of too few persons are not in it."
-    return [LookPart("rows", "The answer", [note], list(figures.headings), rows, {"rows": len(rows)})]
+    return [
+        LookPart(
+            "rows", "The answer", [note, *figures.notes], list(figures.headings), rows, {"rows": len(rows)}
+        )
+    ]
 
 
 def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:

@@ -34,6 +34,7 @@ from comity.node.client.pool_forms import (
     SiteAnswer,
 )
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.pooling.answer_checks import require_fitting
 from comity.protocol.pooling.figures import PADDED_SIZE, POOLED_TYPE, Answer, QuestionError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
 from comity.protocol.pooling.merging import decode_answer_file, pool_answers
@@ -354,12 +355,9 @@ def _verified(course: Course, answer: SiteAnswer) -> FiguresFile:
 def _decoded(site: str, file: FiguresFile, compiled: Compiled) -> Answer:
     try:
         answer = decode_answer_file(file.content)
+        require_fitting(compiled.terms, compiled.plan, answer)
     except DecodeError as exc:
         raise _unreadable(f"the answer of {site}", str(exc)) from exc
-    if answer.plan != compiled.plan:
-        raise _unreadable(
-            f"the answer of {site}", "it has computed something else: compare the versions of Comity"
-        )
     return answer
 
 
@@ -382,8 +380,6 @@ def _recorded(
     try:
         figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
         result = result_table(compiled, answers, missing, by_site=wish.by_site)
-    except DecodeError as exc:
-        raise _unreadable("an answer", str(exc)) from exc
     except QuestionError as exc:
         raise ConfigError(str(exc)) from None
     version, stored = recording.record(

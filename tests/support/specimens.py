@@ -551,22 +551,7 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
         T0 + 21,
         subject=(digest("region"),),
     )
-    offer = Offer(
-        SALT,
-        "visits",
-        digest("terms"),
-        T0 + 86_400,
-        10,
-        20,
-        digest("memory"),
-        (NORTH,),
-        "officer",
-        ("age",),
-        True,
-    )
-    made["offer"] = node.write("offer", offer, T0 + 21)
-    asked = ("SELECT count(*) FROM visits", "study", made["credential"].id, (NORTH,), T0 + 86_400)
-    made["question"] = node.write("question", Question(SALT, "visits", digest("terms"), *asked), T0 + 21)
+    made |= _of_pooling(node, made["credential"].id)
     text = b"north.example/n1/governance\n7\n" + base64.b64encode(digest("root")) + b"\n"
     signed = key(node.name).sign(text)
     made["checkpoint"] = node.write(
@@ -588,3 +573,14 @@ def _attested_and_logged(made: dict[str, SignedRecord], node: Pen) -> None:
         T0 + 71,
         subject=(made["checkpoint"].id,),
     )
+
+
+def _of_pooling(node, credential):
+    limits = (10, 20, digest("memory"), (NORTH,), "officer", ("age",))
+    offer = Offer(SALT, "visits", digest("terms"), T0 + 86_400, *limits, forgets=True)
+    asked = ("SELECT count(*) FROM visits", "study", credential, (NORTH,), T0 + 86_400)
+    question = Question(SALT, "visits", digest("terms"), *asked)
+    return {
+        "offer": node.write("offer", offer, T0 + 21),
+        "question": node.write("question", question, T0 + 21),
+    }

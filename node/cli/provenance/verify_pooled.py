@@ -60,5 +60,7 @@ def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
         "No group has left any site.",
     )
     out.print(
-        "", "The proof does not cover expressions, HAVING and ORDER BY, or whether a site's data are true."
+        "",
+        *figures.notes,
+        "The proof does not cover expressions, HAVING and ORDER BY, or whether a site's data are true.",
     )

@@ -93,14 +93,15 @@ def pool(
         offered = pool_client.offered_tables(client)
         show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
         return
-    if out is not None and out.suffix.lower() not in (".csv", ".parquet"):
-        raise ConfigError(f"--out {out}: the name has to end with .csv or .parquet")
     for file in filter(None, (out, proof)):
         require_free(file, force=force)
         if not os.access(file.parent, os.W_OK):
             raise ConfigError(f"{file} cannot be written: its folder is missing or read-only")
     from comity.steps.pooling import asking
+    from comity.steps.pooling.result_table import require_result_path
 
+    if out is not None:
+        require_result_path(out)
     chosen = [site.strip() for text in sites or () for site in text.split(",")]
     if explain:
         _explain(at, client, sql, chosen)

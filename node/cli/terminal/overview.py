@@ -19,11 +19,10 @@ GROUPS: Final = {
         "verify": "Verify a bundle or a report offline.",
         "coalition": "Found, join, change and leave a coalition.",
         "page": "Print a link to the node's web page.",
-        "exec": "Run any command as a governed step.",
-        "offer": "Offer a table for the pooled queries of partners.",
         "pool": "Ask all sites one question, and pool their answers.",
     },
     "Run pipelines": {
+        "exec": "Run any command as a governed step.",
         "adopt": "Bring existing data into lineage.",
         "code": "Review code, or sign as its author.",
         "launch": "Launch a Dagster run under your own key.",
@@ -38,6 +37,7 @@ GROUPS: Final = {
         "evidence": "Check the evidence of a TPM or a confidential machine.",
     },
     "Work with partners": {
+        "offer": "Offer a table for the pooled queries of partners.",
         "release": "Agree to share an asset with a partner.",
         "owner-policy": "Say how you consent to the use of your data.",
         "waive": "Waive your consent right over outputs.",
