@@ -103,9 +103,10 @@ def offer(
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if source:
         columns = dict(_parts("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
+        file, asset = _file_and_asset(source)
         mapped = (columns, _values(value or []), without or [])
         limits = (least_group, approval, asker or [], per_day, days)
-        _offer(at, client, OfferForm(name or Path(source).stem, *_file_and_asset(source), *mapped, *limits))
+        _offer(at, client, OfferForm(name or Path(source).stem, file, asset, *mapped, *limits))
     elif withdraw or accept_loss:
         _change(at, client, withdraw, accept_loss)
     elif question:
