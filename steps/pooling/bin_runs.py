@@ -27,7 +27,7 @@ def bin_runs(checker: Checker, measure: Measure, cells: Cells) -> dict[int, list
     for group in np.flatnonzero(cells.sizes).tolist():
         medians[group], ends[group] = _first_runs(bins, group * width, width, checker.least)
     # Questions can count the rows in any bins of a key.
-    families = (*measure.families, COUNTS) if measure.column.key else measure.families
+    families = measure.families("bins") + ((COUNTS,) if measure.column.key else ())
     rounds = count(1)
     while True:
         runs = [(0, 0), *((group, last) for group, lasts in ends.items() for last in lasts)]
@@ -74,7 +74,9 @@ def _first_runs(bins: Cells, start: int, width: int, least: int) -> tuple[int, l
     return median, [*below, *reversed(above), width - 1]
 
 
-def _borders_to_drop(conflicts: list[Conflict], runs: list[tuple[int, int]], medians: dict[int, int]) -> set[tuple[int, int]]:
+def _borders_to_drop(
+    conflicts: list[Conflict], runs: list[tuple[int, int]], medians: dict[int, int]
+) -> set[tuple[int, int]]:
     """For each conflict, its border that is farthest from a median. A conflict of whole groups has no border."""
     dropped = set[tuple[int, int]]()
     for conflict in conflicts:

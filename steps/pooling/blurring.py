@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 from msgspec.structs import replace
@@ -19,10 +19,14 @@ from comity.steps.pooling.site_table import SiteTable
 class Checker:
     """Compares each figure of one answer with earlier answers, and with the answer's figures before it."""
 
-    def __init__(self, table: SiteTable, numbering: Numbering, memory: Memory, least: int, *, let_go: bool) -> None:
+    def __init__(
+        self, table: SiteTable, numbering: Numbering, memory: Memory, least: int, *, let_go: bool
+    ) -> None:
         self.table, self.least = table, least
         self._memory = memory
-        self._entry = Entry(memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {})
+        self._entry = Entry(
+            memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {}
+        )
         self._context = memory.context(self._entry)
         self._earlier = [] if let_go else memory.layers(numbering.ledger)
         self._plain_layers: list[tuple[Cells, Layer]] = []
@@ -30,7 +34,9 @@ class Checker:
     def entry(self) -> bytes:
         return self._memory.encoded(self._entry)
 
-    def layer(self, cells: Cells, exact: Array, families: tuple[str, ...], unit: Unit, amounts: bytes = b"") -> Layer:
+    def layer(
+        self, cells: Cells, exact: Array, families: tuple[str, ...], unit: Unit, amounts: bytes = b""
+    ) -> Layer:
         """The layer of some cells, of which those in `exact` pass the thresholds."""
         plain = next((layer for known, layer in self._plain_layers if known is cells), None)
         if plain is None:
@@ -40,7 +46,9 @@ class Checker:
             sampled, rows = cells.sample(self.least)
             sample = np.array([sampled, self.table.numbers[rows]], "<i4").tobytes()
             planes = self._named(packed(labels, cells.end))
-            plain = Layer((), "persons", planes, b"", np.array(totals, "<i8").tobytes(), sample, bytes(cells.end), {})
+            plain = Layer(
+                (), "persons", planes, b"", np.array(totals, "<i8").tobytes(), sample, bytes(cells.end), {}
+            )
             self._plain_layers.append((cells, plain))
         counts = plain.counts if unit == "persons" else plain.sizes
         return replace(
@@ -65,9 +73,12 @@ class Checker:
             return {}
         compared = [(new.layer, self._comparisons(new), self._known(new.layer)) for new in candidates]
         counts, known = layers[0].counts, compared[0][2]
-        conflicts = _pressing(list(inner_conflicts(candidates[0])), layers[0].exact, known)
-        # A range costs a large count little. A figure that stays is missed least in a small group.
-        preference = (counts if as_ranges else -counts) - known * 2 * counts.max()
+        conflicts = _pressing(
+            [*self._ranges_of_same_rows(layers[0]), *inner_conflicts(candidates[0])], layers[0].exact, known
+        )
+        # A range goes to the first large count, so that sites blur the same group and the choice shows no order.
+        # A figure that stays is missed least in a small group.
+        preference = (np.minimum(counts, 4 * self.least) if as_ranges else -counts) - known * 2 * counts.max()
         while True:
             blurred = _fewest(conflicts, lambda cell: int(preference[cell]))
             before = len(conflicts)
@@ -79,8 +90,10 @@ class Checker:
                 break
         if as_ranges and blurred:
             totals = [cells for comparison in compared[0][1] for cells in comparison.known_totals()]
-            _add_complements(blurred, totals, known, counts)
-        ranges = {cell: self._range(cell, int(counts[cell]), conflict) for cell, conflict in sorted(blurred.items())}
+            _add_complements(blurred, totals, known, preference)
+        ranges = {
+            cell: self._range(cell, int(counts[cell]), conflict) for cell, conflict in sorted(blurred.items())
+        }
         for layer in layers:
             own = {cell: bounds for cell, bounds in ranges.items() if layer.exact[cell]} if as_ranges else {}
             self.keep(replace(layer, shown=_without(layer.exact, list(ranges)).tobytes(), ranges=own))
@@ -97,14 +110,31 @@ class Checker:
         return name
 
     def _comparisons(self, new: Candidate) -> list[Comparison]:
-        sources: tuple[tuple[list[Layer], Cause], ...] = ((self._entry.layers, "threshold"), (self._earlier, "earlier"))
-        return [Comparison(new, old, cause) for layers, cause in sources for old in layers if old.is_comparable(new.layer)]
+        sources: tuple[tuple[list[Layer], Cause], ...] = (
+            (self._entry.layers, "threshold"),
+            (self._earlier, "earlier"),
+        )
+        return [
+            Comparison(new, old, cause)
+            for layers, cause in sources
+            for old in layers
+            if old.is_comparable(new.layer)
+        ]
+
+    def _ranges_of_same_rows(self, new: Layer) -> Iterator[Conflict]:
+        """The number of values behind a sum must not state a count that has left as a range, in any family."""
+        cells = {mark: cell for cell, mark in enumerate(new.marks.tolist())}
+        for old in (*self._earlier, *self._entry.layers):
+            for ranged, (low, high, cause) in old.ranges.items():
+                if cell := cells.get(int(old.marks[ranged])):
+                    count = int(new.counts[cell])
+                    yield Conflict((cell,), low - count, high and high - count, cause, is_inherited=True)
 
     def _known(self, new: Layer) -> Array:
         """Whether each cell has left exact before. A range would hide nothing of such a cell."""
         layers = (old for old in (*self._earlier, *self._entry.layers) if old.is_comparable(new))
-        marks = [(old.checksums + old.counts)[old.exact] for old in layers]
-        return np.isin(new.checksums + new.counts, np.concatenate([np.zeros(0, np.int64), *marks]))
+        marks = [old.marks[old.exact] for old in layers]
+        return np.isin(new.marks, np.concatenate([np.zeros(0, np.int64), *marks]))
 
     def _range(self, cell: int, count: int, conflict: Conflict) -> Range:
         below, above = _offsets(conflict, mirrored=cell == conflict.subtracted)
@@ -139,7 +169,9 @@ def _fewest(conflicts: list[Conflict], preference: Callable[[int], int]) -> dict
 
     A range follows from the other cells of its conflict. It would reveal one of them that is blurred, too.
     """
-    ordered = sorted(dict.fromkeys(conflicts), key=lambda conflict: (len(conflict.cells), not conflict.is_inherited))
+    ordered = sorted(
+        dict.fromkeys(conflicts), key=lambda conflict: (len(conflict.cells), not conflict.is_inherited)
+    )
     ends: dict[int, list[Conflict]] = {}
     for conflict in ordered:
         if ends.keys().isdisjoint(conflict.cells):
@@ -155,7 +187,9 @@ def _fewest(conflicts: list[Conflict], preference: Callable[[int], int]) -> dict
     return {cell: min(ended, key=blurred_in.__getitem__) for cell, ended in ends.items()}
 
 
-def _add_complements(blurred: dict[int, Conflict], totals: list[tuple[int, ...]], known: Array, counts: Array) -> None:
+def _add_complements(
+    blurred: dict[int, Conflict], totals: list[tuple[int, ...]], known: Array, preference: Array
+) -> None:
     """Blur a second cell if a known total, less the exact cells, would give the only blurred cell."""
     relied_on = {cell for conflict in blurred.values() for cell in conflict.cells}
     for cells in sorted(totals, key=len):
@@ -164,5 +198,5 @@ def _add_complements(blurred: dict[int, Conflict], totals: list[tuple[int, ...]]
         if len(ranged) == 1 and free:
             first = blurred[ranged[0]]
             offsets = _offsets(first, mirrored=ranged[0] != first.subtracted)
-            blurred[max(free, key=lambda cell: counts[cell])] = Conflict(cells, *offsets, first.cause)
+            blurred[max(free, key=lambda cell: preference[cell])] = Conflict(cells, *offsets, first.cause)
             relied_on.update(cells)

@@ -14,11 +14,22 @@ import msgspec
 import numpy as np
 
 from comity.protocol.pooling.figures import (
-    ANSWER_BYTES_MAX, GROUPS_MAX, Answer, Bins, Cell, Count, Figure, Plan, QuestionError, Row, Sum, Withheld,
+    ANSWER_BYTES_MAX,
+    GROUPS_MAX,
+    Answer,
+    Bins,
+    Cell,
+    Count,
+    Figure,
+    Plan,
+    QuestionError,
+    Row,
+    Sum,
+    Withheld,
 )
 from comity.steps.pooling.bin_runs import bin_runs
 from comity.steps.pooling.blurring import Checker
-from comity.steps.pooling.layers import COUNTS, Array, Cells, Layer, Range
+from comity.steps.pooling.layers import COUNTS, Array, Cells, Layer, Range, Unit
 from comity.steps.pooling.measures import Measure, is_dominated
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
@@ -52,7 +63,9 @@ class Draft:
     entry: bytes
 
 
-def draft_answer(table: SiteTable, plan: Plan, least: int, memory: Memory | None, *, let_go: bool = False) -> Draft:
+def draft_answer(
+    table: SiteTable, plan: Plan, least: int, memory: Memory | None, *, let_go: bool = False
+) -> Draft:
     """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
 
     Args:
@@ -63,7 +76,9 @@ def draft_answer(table: SiteTable, plan: Plan, least: int, memory: Memory | None
     """
     for name in (table.terms.person, *plan.columns):
         if name in table.misfits:
-            raise QuestionError(f"the site cannot offer the column {name!r}: ask without it, or ask other sites")
+            raise QuestionError(
+                f"the site cannot offer the column {name!r}: ask without it, or ask other sites"
+            )
     least = max(least, table.terms.least_group)
     groups, texts = table.grouped(plan)
     is_listed = groups.persons >= least
@@ -104,16 +119,28 @@ def _only(groups: Cells, is_listed: Array) -> Cells:
     if is_listed[1:].all():
         return groups
     kept, end = groups.where(groups.spread(is_listed)), int(is_listed.sum()) + 1
-    return Cells(kept.rows, kept.spread(np.cumsum(is_listed).astype(np.min_scalar_type(end))), kept.person, end)
+    return Cells(
+        kept.rows, kept.spread(np.cumsum(is_listed).astype(np.min_scalar_type(end))), kept.person, end
+    )
 
 
 class _Figures:
     """The cells of each figure, by the numbers of the listed groups. A cell is withheld until a check lets it go."""
 
-    def __init__(self, table: SiteTable, plan: Plan, groups: Cells, least: int, checker: Checker | None) -> None:
-        self._table, self._plan, self._groups, self._least, self._checker = table, plan, groups, least, checker
+    def __init__(
+        self, table: SiteTable, plan: Plan, groups: Cells, least: int, checker: Checker | None
+    ) -> None:
+        self._table, self._plan, self._groups, self._least, self._checker = (
+            table,
+            plan,
+            groups,
+            least,
+            checker,
+        )
         self._behind = {"": groups}
-        self.cells: dict[Figure, list[Cell]] = {figure: [Withheld("threshold")] * groups.end for figure in plan.figures}
+        self.cells: dict[Figure, list[Cell]] = {
+            figure: [Withheld("threshold")] * groups.end for figure in plan.figures
+        }
 
     def add(self, figure: Figure) -> None:
         behind, cells = self._rows_behind(figure.column), self.cells[figure]
@@ -136,7 +163,9 @@ class _Figures:
     def _rows_behind(self, column: str) -> Cells:
         if column not in self._behind:
             groups, is_person = self._groups, column == self._table.terms.person
-            self._behind[column] = groups.where(groups.person > 0 if is_person else self._table.filled[column][groups.rows])
+            self._behind[column] = groups.where(
+                groups.person > 0 if is_person else self._table.filled[column][groups.rows]
+            )
         return self._behind[column]
 
     def _zero(self, figure: Figure) -> Cell:
@@ -152,37 +181,35 @@ class _Figures:
         if checker is None:
             lows = (count - count % self._least for count in counts)
             ranges = {cell: (low, low + self._least, "memory") for cell, low in enumerate(lows)}
-        elif measure and not measure.column.key:
-            ranges = checker.settle(self._layers(checker, measure, behind, passes), as_ranges=True)
         else:
-            families = (COUNTS, *(measure.families if measure else ()))
-            layer = checker.layer(behind, passes, families, "persons" if figure.kind == "persons" else "rows")
-            ranges = checker.settle([layer], as_ranges=True)
+            families = (*measure.families("sum"), *measure.families("bins")) if measure else ()
+            unit: Unit = "values"
+            if measure is None or measure.column.key:
+                families, unit = (COUNTS, *families), "persons" if figure.kind == "persons" else "rows"
+            ranges = checker.settle([checker.layer(behind, passes, families, unit)], as_ranges=True)
         for cell in _numbers(passes):
             low, high, cause = ranges.get(cell) or (counts[cell], counts[cell], "")
             self.cells[figure][cell] = Count(str(low), None if high is None else str(high), cause)
-
-    def _layers(self, checker: Checker, measure: Measure, behind: Cells, passes: Array, amounts: bytes = b"") -> list[Layer]:
-        """The layers of a figure about a measure. If a group lacks no value, its number of values counts its rows."""
-        is_complete = passes & (behind.sizes == self._groups.sizes)
-        return [
-            checker.layer(behind, passes, measure.families, "values", amounts),
-            checker.layer(behind, is_complete, (COUNTS,), "values"),
-        ]
 
     def _add_sum(self, checker: Checker, figure: Figure, behind: Cells, passes: Array) -> None:
         """Add a sum, and its squares if the plan has them. Squares never leave without their sum."""
         measure, zeros = self._table.measures[figure.column], self._table.terms.zeros
         passes &= ~is_dominated(behind, measure.values[behind.rows], zeros=zeros)
-        if any(quoted(figure.column) in sql for sql in (self._plan.where, *(group.sql for group in self._plan.groups))):
+        if any(
+            quoted(figure.column) in sql
+            for sql in (self._plan.where, *(group.sql for group in self._plan.groups))
+        ):
             passes &= ~self._counts_a_rare_value(measure, behind)
         layers: list[Layer] = []
         if measure.is_unusual is not None:
             unusual = behind.where(measure.is_unusual[behind.rows])
             passes &= (unusual.sizes == 0) | (unusual.persons >= self._least)
-            families = tuple(f"unusual {family}" for family in measure.families)
-            layers.append(checker.layer(unusual, passes & (unusual.sizes > 0), families, "values", measure.hashes))
-        held = checker.settle([*self._layers(checker, measure, behind, passes, measure.hashes), *layers], as_ranges=False)
+            families = measure.families("unusual")
+            layers.append(
+                checker.layer(unusual, passes & (unusual.sizes > 0), families, "values", measure.hashes)
+            )
+        layer = checker.layer(behind, passes, measure.families("sum"), "values", measure.hashes)
+        held = checker.settle([layer, *layers], as_ranges=False)
         totals = measure.totals(behind)
         outcomes = [(figure, passes, list(map(measure.total_text, totals)))]
         if (of_squares := Figure("squares", figure.column)) in self.cells:
@@ -207,7 +234,8 @@ class _Figures:
     def _add_bins(self, checker: Checker, figure: Figure, behind: Cells, passes: Array) -> None:
         measure = self._table.measures[figure.column]
         # If a few values were corrected, the merged runs would show their bins.
-        held = checker.settle(self._layers(checker, measure, behind, passes, measure.hashes), as_ranges=False)
+        layer = checker.layer(behind, passes, measure.families("bins"), "values", measure.hashes)
+        held = checker.settle([layer], as_ranges=False)
         for cell, (_, _, cause) in held.items():
             self.cells[figure][cell], passes[cell] = Withheld(cause), False
         if passes.any():

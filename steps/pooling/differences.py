@@ -25,12 +25,15 @@ class Context:
     """The least group, the person of each row number (0 without an id), and the reader of stored arrays.
 
     Attributes:
+        by_owner: all row numbers, ordered by person. `starts` has the first place of each person.
         reach: the most rows that fewer than `least` persons have.
         width: the width of a range of rows. It tells nothing of the persons with the most rows.
     """
 
     least: int
     owners: Array
+    by_owner: Array
+    starts: Array
     reach: int
     width: int
     read: Callable[[bytes], bytes]
@@ -83,17 +86,22 @@ class Candidate:
         """Each cell with each of its persons, ordered by cell."""
         return _members(self.labels, self.context.owners)
 
-    @cached_property
-    def memberships(self) -> tuple[Array, Array]:
-        """Each person with each of their cells, ordered by person."""
-        return distinct_pairs(*self.members[::-1])
+    def memberships(self, rows: Array) -> tuple[Array, Array]:
+        """The place of each of some row numbers, with each cell that has any row of its person."""
+        context = self.context
+        persons = context.owners[rows]
+        lengths = (context.starts[persons + 1] - context.starts[persons]) * (persons > 0)
+        all_rows = context.by_owner[np.repeat(context.starts[persons], lengths) + ranks_in(lengths)]
+        return distinct_pairs(np.repeat(np.arange(len(rows)), lengths), self.labels[all_rows])
 
     def corrected(self, old: Layer) -> dict[int, set[int]]:
         """For each cell of a sum, the persons whose values differ from those of an old sum: enough to count them."""
         if not self.layer.amounts or old.amounts in (b"", self.layer.amounts):
             return {}
         if old.amounts not in self._corrected:
-            now, then = (np.frombuffer(self.context.read(layer.amounts), "<u4") for layer in (self.layer, old))
+            now, then = (
+                np.frombuffer(self.context.read(layer.amounts), "<u4") for layer in (self.layer, old)
+            )
             now, then = now[: len(then)], then[: len(now)]
             rows = np.flatnonzero((now != then) & (then > 0) & (self.labels[: len(now)] > 0))
             cells, persons = distinct_pairs(self.labels[rows], self.context.owners[rows])
@@ -119,6 +127,7 @@ class Comparison:
         self._of_old = self._counted(candidate.labels[old_rows], old_cells)
         self._overlaps = _Overlaps(*map(np.concatenate, zip(self._of_new, self._of_old, strict=True)))
         self._is_sampled = True
+        self._parents = self._containing_cells()
 
     def conflicts(self, exact: Array) -> list[Conflict]:
         """The conflicts that arise if these new cells leave exact."""
@@ -132,7 +141,7 @@ class Comparison:
             if is_open.any():
                 if self._is_sampled:
                     self._overlaps = self._counted(self._candidate.labels, self._old_labels())
-                    self._is_sampled = False
+                    self._is_sampled, self._parents = False, self._containing_cells()
                     return self.conflicts(exact)
                 conflicts += self._of_other_rows(subtractions, is_open, side)
             if is_even.any():
@@ -161,8 +170,7 @@ class Comparison:
         new, old = np.divmod(pairs.astype(np.int64), self._old.end)
         return _Overlaps(new, old, rows)
 
-    @property
-    def _parents(self) -> tuple[Array, Array]:
+    def _containing_cells(self) -> tuple[Array, Array]:
         """For the new and for the old cells, the cell of the other layer that contains them, or 0."""
         new, old, _ = self._overlaps
         return _sole_partner(new, old, self._new, self._old), _sole_partner(old, new, self._old, self._new)
@@ -189,6 +197,7 @@ class Comparison:
             yield self._new_in_old(mostly, exact, old_exact), 0
         is_near = (np.bincount(new, rows)[new] - rows < least) & exact[new] & old_exact[old]
         is_near &= abs(self._new.sizes[new] - self._old.sizes[old]) <= self._context.reach
+        is_near &= self._new.checksums[new] != self._old.checksums[old]
         new, old = new[is_near], old[is_near]
         while len(new):
             chosen = starts_of(new)
@@ -197,8 +206,12 @@ class Comparison:
             pairs.new[new[chosen]] = pairs.old[old[chosen]] = new[chosen]
             yield pairs, 0
             new, old = np.delete(new, chosen), np.delete(old, chosen)
-        yield self._connected(exact), 0
-        yield _Subtractions(exact.astype(int), old_exact.astype(int)), 0
+        connected = self._connected(exact)
+        is_one = connected.new[exact].min(initial=self._end) == connected.new.max()
+        if not (is_one and connected.old[old_exact].all()):
+            yield connected, 0
+        if abs(self._new.sizes @ exact - self._old.sizes @ old_exact) <= self._context.reach:
+            yield _Subtractions(exact.astype(int), old_exact.astype(int)), 0
 
     def _connected(self, exact: Array) -> _Subtractions:
         """The cells that hang together by common rows, such as one ward by sex and the same ward by year."""
@@ -229,16 +242,19 @@ class Comparison:
         differs = self._balance(subtractions, "checksums") | self._balance(subtractions, "counts")
         return np.flatnonzero(self._used(subtractions) & (differs == 0))
 
-    @property
-    def _compares_persons(self) -> bool:
-        return "persons" in self._units and "values" not in self._units
-
     def _may_be_few(self, subtractions: _Subtractions, side: int) -> Array:
         """A sample may take too many cells for contained, and never too few. So a remainder is at least its balance."""
         rows = self._balance(subtractions, "sizes")
-        may_be_few = (side * rows if side else abs(rows)) <= self._context.reach
-        if side and self._compares_persons:
-            may_be_few |= side * self._balance(subtractions, "counts") < self._context.least
+        if not side:
+            return abs(rows) <= self._context.reach
+        remainder = side * rows
+        # If the parts exceed their whole, at least one of them is not contained in it.
+        smallest = np.full(self._end, len(self._context.owners))
+        parts, layer = (subtractions.old, self._old) if side > 0 else (subtractions.new, self._new)
+        np.minimum.at(smallest, parts, layer.sizes)
+        may_be_few = remainder + smallest * (remainder < 0) <= self._context.reach
+        if self._units == {"persons"}:
+            may_be_few |= abs(self._balance(subtractions, "counts")) < self._context.least
         return may_be_few
 
     def _of_other_rows(self, subtractions: _Subtractions, is_open: Array, side: int) -> Iterator[Conflict]:
@@ -247,30 +263,41 @@ class Comparison:
         added, removed = (np.bincount(numbers, rows * (new != old), self._end) for numbers in (new, old))
         difference = self._balance(subtractions, "counts")
         is_small = is_open & (difference != 0) & (abs(difference) < least)
+        # Rows less the persons of other rows is no figure, unless each of these persons has one row.
+        is_small &= self._units == {"persons"}
         counts_rows = difference == added - removed
         is_few = is_open & (counts_rows | is_small) & (added + removed <= self._context.reach)
         is_unsure = is_few & (added + removed >= least)
         if is_unsure.any():
             is_few &= self._persons_between(subtractions, is_unsure) < least
-        if self._compares_persons:
-            is_few |= is_small & (side * difference > 0)
+        is_few |= is_small & (side * difference > 0)
         for number in np.flatnonzero(is_few):
             cells = _cells(subtractions.new, number)
-            yield self._conflict(cells, int(difference[number]), both_ways=bool(added[number] * removed[number]))
+            yield self._conflict(
+                cells, int(difference[number]), both_ways=bool(added[number] * removed[number])
+            )
 
     def _persons_between(self, subtractions: _Subtractions, is_wanted: Array) -> Array:
         """For some subtractions, the persons with a row on one side only."""
-        kind = np.min_scalar_type(self._end)
-        of_new, of_old = ((numbers * is_wanted[numbers]).astype(kind) for numbers in subtractions)
-        new, old = of_new.take(self._candidate.labels), of_old.take(self._old_labels())
-        rows = np.flatnonzero(new != old)
-        numbers, _ = _members(np.concatenate([new[rows], old[rows]]), np.tile(self._context.owners[rows], 2))
+        new, old, owners = self._rare_rows
+        new, old = subtractions.new[new], subtractions.old[old]
+        numbers = np.concatenate([new, old])
+        numbers, _ = _members(numbers * (is_wanted[numbers] & np.tile(new != old, 2)), np.tile(owners, 2))
         return np.bincount(numbers, minlength=self._end)
+
+    @cached_property
+    def _rare_rows(self) -> tuple[Array, Array, Array]:
+        """The new cell, the old cell and the person of each row in an overlap that few persons can fill."""
+        new, old = self._candidate.labels, self._old_labels()
+        is_rare = np.zeros(self._new.end * self._old.end, bool)
+        is_rare[self._joint(*self._overlaps[:2])] = self._overlaps.rows <= self._context.reach
+        rows = np.flatnonzero(is_rare.take(self._joint(new, old)))
+        return new[rows], old[rows], self._context.owners[rows]
 
     def _of_same_rows(self, subtractions: _Subtractions, is_even: Array, side: int) -> Iterator[Conflict]:
         """The same rows can differ in a few corrected values, or in a few persons who count more than once."""
         least = self._context.least
-        if side and self._compares_persons:
+        if side and "persons" in self._units and "values" not in self._units:
             difference = self._balance(subtractions, "counts")
             for number in np.flatnonzero(is_even & (difference != 0) & (abs(difference) < least)):
                 yield self._conflict(_cells(subtractions.new, number), int(difference[number]))
@@ -338,10 +365,8 @@ def _near_person_sets(candidate: Candidate, old: Layer) -> Iterator[tuple[int, i
     if not has_neighbour.any():
         return
     sampled, rows = old.sample[:, has_neighbour[old.sample[0]]]
-    persons, cells = candidate.memberships
-    first, last = (np.searchsorted(persons, context.owners[rows].astype(int) + step) for step in (0, 1))
-    pairs = cells[np.repeat(first, last - first) + ranks_in(last - first)] * old.end
-    pairs, hits = np.unique(pairs + np.repeat(sampled, last - first), return_counts=True)
+    places, cells = candidate.memberships(rows)
+    pairs, hits = np.unique((cells * old.end + sampled[places])[cells > 0], return_counts=True)
     ours, theirs = np.divmod(pairs, old.end)
     gaps = abs(new.counts[ours] - old.counts[theirs])
     is_near = (np.bincount(sampled)[theirs] - hits < context.least) & (gaps > 0) & (gaps < context.least)

@@ -17,7 +17,7 @@ Unit: TypeAlias = Literal["rows", "persons", "values"]
 Range: TypeAlias = tuple[int, int | None, Cause]
 COUNTS: Final = "counts"
 """The family of all counts of rows and persons. Each measure has families of its own."""
-_SAMPLE_ROWS: Final = 1_024
+_SAMPLE_ROWS: Final = 512
 """Rows in the sample of a layer with few cells. A larger sample only saves comparisons of all rows."""
 
 
@@ -71,7 +71,11 @@ class Cells:
         return cls(rows[order], cell[order], person[order], end)
 
     def where(self, wanted: Array) -> Cells:
-        return self if wanted.all() else Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
+        return (
+            self
+            if wanted.all()
+            else Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
+        )
 
     def spread(self, by_cell: Array) -> Array:
         """For each row, the value of its cell."""
@@ -159,6 +163,11 @@ class Layer(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def checksums(self) -> Array:
         return np.frombuffer(self.totals, "<i8")[2 * self.end :]
+
+    @cached_property
+    def marks(self) -> Array:
+        """Equal for two cells that have the same count of the same rows."""
+        return self.checksums + self.counts
 
     @cached_property
     def sample(self) -> Array:

@@ -26,23 +26,28 @@ class Measure:
     """The values of a measure: floats, or integers in units of the last decimal place.
 
     Attributes:
-        families: the names under which the memory knows the column.
+        names: the names under which the memory knows the column.
         hashes: the hash of the value of each row number.
         is_unusual: if most rows have one value, whether each row has another. A sum is then about those rows.
     """
 
-    def __init__(self, column: Column, cells: Any, families: tuple[str, ...], hashes: bytes) -> None:
-        self.column, self.families, self.hashes = column, families, hashes
+    def __init__(self, column: Column, cells: Any, names: tuple[str, ...], hashes: bytes) -> None:
+        self.column, self.names, self.hashes = column, names, hashes
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
         self.values: Array
         if column.type == "decimal":
-            self.values = np.frombuffer(filled.buffers()[1], "<i8")[2 * filled.offset :: 2][: len(filled)].copy()
+            self.values = np.frombuffer(filled.buffers()[1], "<i8")[2 * filled.offset :: 2][
+                : len(filled)
+            ].copy()
         else:
             self.values = filled.to_numpy()
         known = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]
         middle = np.partition(known, len(known) // 2)[len(known) // 2] if len(known) else 0
         self.is_unusual: Array = self.values != middle if 2 * (known == middle).sum() > len(known) else None
+
+    def families(self, kind: str) -> tuple[str, ...]:
+        return tuple(f"{kind} of {name}" for name in self.names)
 
     @cached_property
     def bins(self) -> Array:
@@ -79,7 +84,9 @@ class Measure:
         return (shifted - cells.spread(np.array(fine))) ** 2
 
     def squares_texts(self, cells: Cells, squares: Array) -> list[str]:
-        return [_rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)]
+        return [
+            _rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)
+        ]
 
 
 def is_dominated(cells: Cells, amounts: Array, *, zeros: bool) -> Array:

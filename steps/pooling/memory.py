@@ -32,6 +32,8 @@ LAYERS_MAX: Final = 100_000
 """Different figures that have left. A new figure is compared with each of its family, which then takes a minute."""
 HOLD_S: Final = 15 * 86_400
 """A draft is held a day longer than its question can stay open."""
+_CACHED_BYTES: Final = 128 * 1_048_576
+"""Stored arrays that stay in RAM. Each question reads them all in turn, so the first ones stay."""
 _FORMAT: Final = 1
 _SCHEMA: Final = f"""
 PRAGMA page_size = 32768;
@@ -75,7 +77,9 @@ class Memory:
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
         self._database, self.key, self._clock = database, key, clock
         self._layers: dict[bytes, Layer] = {}
-        self._owners: dict[tuple[int, int | None], tuple[Array, Array]] = {}
+        self._owners: dict[tuple[int, int | None], tuple[Array, ...]] = {}
+        self._cached: dict[bytes, bytes] = {}
+        self._cache_room = _CACHED_BYTES
         self.name = b""
 
     @staticmethod
@@ -91,9 +95,13 @@ class Memory:
     def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> Memory | None:
         """Open and check a memory. None if it is missing, empty or damaged, or was first opened with another key."""
         with contextlib.suppress(sqlite3.Error, UnicodeDecodeError), contextlib.ExitStack() as cleanup:
-            database = sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False)
+            database = sqlite3.connect(
+                f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False
+            )
             cleanup.callback(database.close)
-            database.executescript("PRAGMA synchronous = EXTRA; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON")
+            database.executescript(
+                "PRAGMA synchronous = EXTRA; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON"
+            )
             memory = cls(database, key, clock)
             if memory._is_sound() and memory._accepts_key():
                 cleanup.pop_all()
@@ -117,7 +125,9 @@ class Memory:
         """Keep the entry of a draft until it is committed. It influences no other answer."""
         with self._database:
             self._drop_old_holds()
-            self._database.execute("REPLACE INTO holds VALUES (?, ?, ?, ?)", (name, self._clock(), zlib.crc32(entry), entry))
+            self._database.execute(
+                "REPLACE INTO holds VALUES (?, ?, ?, ?)", (name, self._clock(), zlib.crc32(entry), entry)
+            )
 
     def commit(self, name: str) -> bool:
         """Remember a held entry, unless it conflicts with one that was committed since its draft.
@@ -143,7 +153,9 @@ class Memory:
         """An entry with only those arrays that its layers name and that the memory lacks."""
         names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
         lacking = (name for name in names if not self._value("SELECT 1 FROM parts WHERE name = ?", name))
-        return msgpack.encode(msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking}))
+        return msgpack.encode(
+            msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking})
+        )
 
     def layers(self, ledger: int, after: int = 0) -> list[Layer]:
         """The layers that have left about a table, in their order."""
@@ -162,20 +174,31 @@ class Memory:
                 hashes = self._column(entry.ledger, entry.person)
                 owners = (pd.factorize(hashes)[0] + 1) * (hashes > 0)
             rows = np.bincount(owners, minlength=1).astype(np.int32)
+            starts, by_owner = np.append(0, np.cumsum(rows)), np.argsort(owners).astype(np.int32)
             rows[1:] = np.sort(rows[1:])[::-1]
-            self._owners[entry.ledger, entry.person] = owners.astype(np.int32), rows
-        owners, rows = self._owners[entry.ledger, entry.person]
+            self._owners[entry.ledger, entry.person] = owners.astype(np.int32), by_owner, starts, rows
+        owners, by_owner, starts, rows = self._owners[entry.ledger, entry.person]
         usual_rows = int(rows[entry.least :][:1].max(initial=1))
         width = (entry.least - 1) << (usual_rows - 1).bit_length()
         reach = int(rows[: entry.least].sum())
-        return Context(entry.least, owners, reach, width, lambda name: entry.arrays.get(name) or self._read(name))
+        return Context(
+            entry.least,
+            owners,
+            by_owner,
+            starts,
+            reach,
+            width,
+            lambda name: entry.arrays.get(name) or self._array(name),
+        )
 
     def number(self, table: str, columns: Mapping[str, Array], person: str) -> tuple[Numbering, Array] | None:
         """Number the rows of a version, from the hashes of its columns.
 
         Returns None if figures have left about a table of this name, and its rows cannot be recognised.
         """
-        ids: list[int] = [number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")]
+        ids: list[int] = [
+            number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")
+        ]
         named = [number for number in ids if table in self._names(number)[0]]
         answered = [number for number in ids if self._value("SELECT 1 FROM layers WHERE ledger = ?", number)]
         for number in [number for number in named if number in answered] or named or ids:
@@ -214,6 +237,11 @@ class Memory:
         if self.is_full:
             return False
         newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
+        ranged = [old.marks[cell] for old in newer for cell in old.ranges]
+        if any(
+            np.isin(layer.marks[layer.exact], ranged).any() for layer in entry.layers if layer not in newer
+        ):
+            return False
         context = self.context(entry)
         for layer in entry.layers:
             new = Candidate(layer, context)
@@ -227,7 +255,9 @@ class Memory:
         for body in map(msgpack.encode, entry.layers):
             name = hashlib.sha256(body).digest()
             self._write(name, body)
-            self._database.execute("INSERT OR IGNORE INTO layers (ledger, part) VALUES (?, ?)", (entry.ledger, name))
+            self._database.execute(
+                "INSERT OR IGNORE INTO layers (ledger, part) VALUES (?, ?)", (entry.ledger, name)
+            )
 
     def _is_sound(self) -> bool:
         if self._value("PRAGMA user_version") != _FORMAT:
@@ -259,6 +289,15 @@ class Memory:
         row = self._database.execute(query, parameters).fetchone()
         return None if row is None else row[0]
 
+    def _array(self, name: bytes) -> bytes:
+        if name in self._cached:
+            return self._cached[name]
+        array = self._read(name)
+        if len(array) <= self._cache_room:
+            self._cached[name] = array
+            self._cache_room -= len(array)
+        return array
+
     def _read(self, name: bytes) -> bytes:
         row = self._value("SELECT rowid FROM parts WHERE name = ?", name) or 0
         with self._database.blobopen("parts", "body", row, readonly=True) as blob:
@@ -277,8 +316,7 @@ def _clash(new: Candidate, old: Layer) -> bool:
     if not layer.ranges:
         return False
     ours, theirs = (
-        {(side.checksums[cell], side.counts[cell]): bounds[:2] for cell, bounds in side.ranges.items()}
-        for side in (layer, old)
+        {side.marks[cell]: bounds[:2] for cell, bounds in side.ranges.items()} for side in (layer, old)
     )
     if any(ours[rows] != theirs[rows] for rows in ours.keys() & theirs.keys()):
         return True

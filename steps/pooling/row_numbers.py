@@ -20,6 +20,8 @@ _HASHED_TOGETHER: Final = 262_144
 _NEARLY_ALL: Final = 0.9
 _REPLACED_MAX: Final = 0.25
 """If a larger share of the rows has gone and as many are new, they may be the same rows in another form."""
+_FEW_ROWS: Final = 20
+"""Among fewer rows, any column may be distinct by chance."""
 _ROUNDS: Final = 3
 _SPELLINGS: Final = (
     (r"^(\d{4}-\d\d-\d\d)[t ]00:00:00(\.0+)?z?$", r"\1"),
@@ -69,23 +71,26 @@ class Ledger:
             return None
         numbers = np.full(len(next(iter(new.values()))), -1)
         rows, free = np.arange(len(numbers)), np.argsort(~self.present, kind="stable")
-        for turn in range(_ROUNDS + 2):
-            if not min(len(rows), len(free)):
-                break
-            ours, theirs = _salted(new, rows), _salted(old, free)
-            if turn == 0:
-                names = list(new)
-            elif turn <= _ROUNDS:
-                names = _unchanged(ours, theirs, person, has_persons=has_persons)
-            else:
-                names = [person] if has_persons else []
-            if names:
-                partners = pd.Index(_occurrences(theirs, names)).get_indexer(_occurrences(ours, names))
+
+        def pair(names: Sequence[str]) -> None:
+            nonlocal rows, free
+            if min(len(names), len(rows), len(free)):
+                partners = pd.Index(_occurrences(old, names, free)).get_indexer(
+                    _occurrences(new, names, rows)
+                )
                 numbers[rows[partners >= 0]] = free[partners[partners >= 0]]
                 rows, free = rows[partners < 0], np.delete(free, partners[partners >= 0])
-        replaced = min(len(rows), self.present[free].sum())
-        is_recognised = has_persons or replaced <= _REPLACED_MAX * min(len(numbers), self.present.sum())
-        return numbers if is_recognised else None
+
+        pair(list(new))
+        for _ in range(_ROUNDS):
+            if min(len(rows), len(free)) >= _FEW_ROWS:
+                pair(_unchanged(_salted(new, rows), _salted(old, free), person, has_persons=has_persons))
+        tolerated = len(numbers) if has_persons else _REPLACED_MAX * min(len(numbers), self.present.sum())
+        if min(len(rows), self.present[free].sum()) <= max(tolerated, _FEW_ROWS):
+            for changed in (name for name in new if name != person):
+                pair([name for name in new if name != changed])
+            pair([person] if has_persons else [])
+        return numbers if min(len(rows), self.present[free].sum()) <= tolerated else None
 
     def update(self, columns: Mapping[str, Array], places: dict[str, int], numbers: Array) -> None:
         """Take in a version. New rows get their numbers in `numbers`, and new columns their places in `places`."""
@@ -108,7 +113,9 @@ def value_hashes(cells: Any, key: bytes) -> Array:
     hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
     hashes = np.zeros(len(encoded.dictionary), "<u4")
     for start in range(0, len(hashes), _HASHED_TOGETHER):
-        texts = pc.utf8_lower(without_placeholders(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER))))
+        texts = pc.utf8_lower(
+            without_placeholders(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER)))
+        )
         for spelling, plain in _SPELLINGS:
             texts = pc.replace_substring_regex(texts, spelling, plain)
         objects = texts.fill_null("").to_numpy(zero_copy_only=False)
@@ -129,24 +136,32 @@ def _keys(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
     return sum(columns[name] for name in names)
 
 
-def _occurrences(columns: Mapping[str, Array], names: Sequence[str]) -> Array:
-    """A key for each row. Duplicates are told apart by counting them."""
-    keys = _keys(columns, names)
+def _occurrences(columns: Mapping[str, Array], names: Sequence[str], rows: Array) -> Array:
+    """A key for each of some rows. Duplicates are told apart by counting them."""
+    keys: Array = np.zeros(len(rows), np.uint64)
+    for name in names:
+        keys = mixed(keys + columns[name][rows])
     order = np.argsort(keys, kind="stable")
     starts = starts_of(keys[order])
-    keys[order] += (np.arange(len(keys)) - np.repeat(starts, np.diff(starts, append=len(keys)))).astype(np.uint64)
+    keys[order] += (np.arange(len(keys)) - np.repeat(starts, np.diff(starts, append=len(keys)))).astype(
+        np.uint64
+    )
     return keys
 
 
 def _overlap(ours: Array, theirs: Array) -> float:
     """The share of the shorter array's values that have a partner of their own in the other."""
-    (left, left_counts), (right, right_counts) = (np.unique(keys, return_counts=True) for keys in (ours, theirs))
+    (left, left_counts), (right, right_counts) = (
+        np.unique(keys, return_counts=True) for keys in (ours, theirs)
+    )
     _, in_left, in_right = np.intersect1d(left, right, assume_unique=True, return_indices=True)
     partners = np.minimum(left_counts[in_left], right_counts[in_right]).sum()
     return float(partners / max(1, min(len(ours), len(theirs))))
 
 
-def _unchanged(ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool) -> list[str]:
+def _unchanged(
+    ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool
+) -> list[str]:
     """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""
 
     def overlap(names: Sequence[str]) -> float:

@@ -63,7 +63,9 @@ class SiteTable:
             person = np.zeros(self.rows, int)
             if identified.sources:
                 ids = identified.table.column(0)
-                person = pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1
+                person = (
+                    pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1
+                )
         self.persons = int(np.count_nonzero(np.bincount(person)[1:]))
         self.numbering: Numbering | None = None
         self.is_unrecognised = False
@@ -86,15 +88,17 @@ class SiteTable:
                 hashes = np.zeros(self.numbers.max() + 1, "<u4")
                 hashes[self.numbers] = value_hashes(pa.chunked_array([cells]), memory.key)
                 place = self.numbering.places.get(fitted.sources[column.name])
-                families = (f"column {place}", f"measure {column.name.casefold()}")
-                self.measures[column.name] = Measure(column, cells, families, hashes.tobytes())
+                names = (f"column {place}", f"measure {column.name.casefold()}")
+                self.measures[column.name] = Measure(column, cells, names, hashes.tobytes())
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
 
     def _numbered(self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory) -> Array:
         offered = [name for column in self.terms.names if (name := site_name(source, column, columns))]
         # pandas and R write the positions of rows into such columns. A position does not identify a row.
-        others = [name for name in source.column_names if not name.startswith(("Unnamed: ", "__index_level_"))]
+        others = [
+            name for name in source.column_names if not name.startswith(("Unnamed: ", "__index_level_"))
+        ]
         others = [name for name in others if name not in offered][:OTHER_COLUMNS_MAX]
         person = "" if ids is None else offered[0]
         hashes: dict[str, Array] = {}

@@ -1,4 +1,4 @@
-"""Generated questions against DuckDB, a curious analyst against an oracle of plain sets, and thirty ordinary questions."""
+"""Generated questions against DuckDB, a curious analyst against an oracle of sets, and thirty ordinary questions."""
 
 from __future__ import annotations
 
