@@ -11,10 +11,13 @@ from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, written_table
 from comity.steps.tables.csv_written import NOTHING, NUMBERS, uniform_csv
-from comity.steps.tables.formats import CsvSettings, UnwritableError
+from comity.steps.tables.formats import CsvSettings, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import pc
 
-_CURE: Final = "save it as Parquet, or as CSV in UTF-8 with commas, decimal points and the names in the first line"
+_CURE: Final = (
+    "save it as Parquet, or as CSV in UTF-8 with commas, decimal points and the names in the first line"
+)
+_TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
 
 
@@ -50,6 +53,8 @@ def _csv_table(data: bytes, settings: CsvSettings) -> Table:
             raise
         return table
     table = written_table(uniform, "csv")
+    if _TOTAL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
+        raise unwritable("not_a_table", "the last row holds totals, which would count twice: delete it")
     if _writes_missing_as_na(data, table):
         return written_table(_BARE_NA.sub(rb"\1", uniform), "csv")
     return table

@@ -82,7 +82,9 @@ def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding:
     assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}
 
 
-@pytest.mark.parametrize("data", [b"", b"PAR1", b"a;b\n1;1.234\n2;5\n", b"a,b\n1,2\n3,4\n5,6,7\n"])
+@pytest.mark.parametrize(
+    "data", [b"", b"PAR1", b"a,b\nx,2\ny,3\nTotal,5\n", b"a;b\n1;1.234\n2;5\n", b"a,b\n1,2\n3,4\n5,6,7\n"]
+)
 def test_a_file_without_one_reading_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "t.csv").write_bytes(data)
     with pytest.raises(ConfigError) as refusal:

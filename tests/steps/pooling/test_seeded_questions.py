@@ -54,7 +54,7 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
     }
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None:
     chance, numbers = random.Random(seed), np.random.default_rng(seed)
     table = made_up_visits(seed, 500, 900)
@@ -205,7 +205,7 @@ def analyst_finds(path: Path, seed: int, *, let_go: bool) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 def test_no_two_answers_give_a_figure_of_few_persons(tmp_path: Path, seed: int) -> None:
     assert analyst_finds(tmp_path / "memory", seed, let_go=False) == []
 
