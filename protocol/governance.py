@@ -25,6 +25,7 @@ from comity.protocol.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
+    pattern_matches,
 )
 from comity.protocol.limits import (
     ADDRESSES_MAX,
@@ -241,7 +242,8 @@ class Policy(Form, frozen=True):
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
     who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
     versions are encrypted. `recognises` are the coalitions whose vouchers count. `tables` are the terms of pooled
-    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it rejects the policy.
+    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it
+    rejects the policy.
     """
 
     salt: Salt
@@ -258,6 +260,14 @@ class Policy(Form, frozen=True):
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
     tables: Annotated[tuple[Terms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
+
+    def entry_for(self, asset: str) -> AssetRule | None:
+        """The first entry whose pattern matches an asset."""
+        return next((entry for entry in self.assets if pattern_matches(entry.pattern, asset)), None)
+
+    def is_same_as(self, other: Policy) -> bool:
+        """Whether two policies differ at most in their salts."""
+        return msgspec.structs.replace(self, salt=other.salt) == other
 
 
 class Consent(Form, frozen=True):

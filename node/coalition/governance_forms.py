@@ -25,7 +25,14 @@ from comity.protocol.limits import (
     RECOGNITIONS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.pooling.terms import LEAST_GROUP, QUESTIONS_PER_DAY, TABLES_MAX, VALUES_MAX, LeastGroup, PerDay
+from comity.protocol.pooling.terms import (
+    LEAST_GROUP,
+    QUESTIONS_PER_DAY,
+    TABLES_MAX,
+    VALUES_MAX,
+    LeastGroup,
+    PerDay,
+)
 from comity.protocol.spelling import column_spelled
 from comity.protocol.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.ways import WAYS, Way
@@ -126,7 +133,7 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def classed(self) -> tuple[ColumnClass, ...]:
         if isinstance(self.columns, dict):
             return tuple(ColumnClass(column_spelled(name), kind) for name, kind in self.columns.items())
-        return tuple(ColumnClass(column_spelled(each.name), each.column_class) for each in self.columns)
+        return tuple(ColumnClass(column_spelled(column.name), column.column_class) for column in self.columns)
 
 
 class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -113,8 +113,8 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "store_upgrading",
             "info",
             "store percent",
-            "The node upgrades the store of an older release. It logs this at the start, every five seconds, and at"
-            " the end.",
+            "The node upgrades the store of an older version of Comity. It logs this at the start, every five"
+            " seconds, and at the end.",
         ),
         LogEvent(
             "store_made_anew",
@@ -455,6 +455,20 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "detail",
             "The process that reads data for an agent ended without an answer. Its error is above this line. The "
             "next call restarts it.",
+        ),
+    ),
+    "Pooled queries": (
+        LogEvent(
+            "question_unanswered",
+            "warning",
+            "question state",
+            "This site has made no answer to a question. `comity offer --show QUESTION` says why.",
+        ),
+        LogEvent(
+            "offer_misfit",
+            "warning",
+            "table",
+            "An offered table cannot be read, or does not fit its terms any more. `comity offer` says why.",
         ),
     ),
     "Web page, webhook and OpenLineage": (

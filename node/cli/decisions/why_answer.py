@@ -53,7 +53,9 @@ _UNWRITTEN: Final = {
 }
 _UNSEEN: Final = "Comity has not seen the columns of this version."
 _CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
-_NOT_READ: Final = "No record of an input names this column, so its values may remain under another name."
+_IF_RENAMED: Final = (
+    "If this column was renamed before it had its class, its values may remain under another name."
+)
 _FATES: Final = {
     DROPPED: "drops",
     "masked": "masks",
@@ -67,7 +69,7 @@ def first_line(answers: Sequence[Reasons]) -> str:
     """Answer the question in one line, from the answers of one coalition or of several."""
     found = answers[0]
     if any("realm" not in each for each in answers):
-        return "The node runs an earlier release. Restart it to get the answer in one line."
+        return "The node runs an earlier version of Comity. Restart it to get the answer in one line."
     if found["what"] != "asset":
         return _of_steps(answers)
     if column := next((each["column"] for each in answers if each["column"]), ""):
@@ -153,40 +155,42 @@ def _of_column(verdict: Verdict, column: str) -> str:
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     if not verdict.columns:
         if fate:
-            said = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
+            answer = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
         elif not is_declared:
-            said = (
+            answer = (
                 f"The permit for {asset} has no column {name}: neither the definition nor a policy names it."
             )
         elif verdict.declared:
-            said = f"The permit for {asset} allows the column {name}."
+            answer = f"The permit for {asset} allows the column {name}."
         else:
-            said = (
+            answer = (
                 f"The records of {asset} do not know a column {name}, and the permit has no rule against it."
             )
-        said += f" {_UNSEEN}" if is_written else " No write is recorded."
+        answer += f" {_UNSEEN}" if is_written else " No write is recorded."
     elif fate and verdict.is_checked:
-        said = f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
-        said = _because(said, reasons)
+        answer = (
+            f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
+        )
+        answer = _because(answer, reasons)
     elif fate:
         # No record says whether the step returned a column that its permit drops.
         became = "is withheld" if fate == DROPPED else f"was {fate}"
-        said = _because(f"The column {name} of {asset} {became}", reasons)
+        answer = _because(f"The column {name} of {asset} {became}", reasons)
         is_unread = key not in map(str.casefold, verdict.withheld)
-        said += f" {_NOT_READ}" if fate == DROPPED and is_unread else ""
+        answer += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
     elif key in {each.casefold() for each in verdict.columns}:
-        said = f"The column {name} of {asset} was kept."
+        answer = f"The column {name} of {asset} was kept."
     elif copies:
-        said = f"{asset} has no column {name}."
+        answer = f"{asset} has no column {name}."
     else:
         cause = "no rule drops it, so an input lacks it or the step left it out"
         if not verdict.declared and verdict.effects:
             cause = "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else "neither the definition nor a policy names it"
-        said = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
+        answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
     return " ".join(
-        (said, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
+        (answer, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
     )
 
 
