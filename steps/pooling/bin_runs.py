@@ -7,11 +7,9 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
-import numpy as np
-
 from comity.steps.pooling.blurring import Checker
 from comity.steps.pooling.differences import Conflict
-from comity.steps.pooling.layers import COUNTS, Array, Cells
+from comity.steps.pooling.layers import COUNTS, Array, Cells, np
 from comity.steps.pooling.measures import Measure
 
 MERGING_ROUNDS_MAX: Final = 8

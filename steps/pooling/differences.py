@@ -11,10 +11,17 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-import numpy as np
-
 from comity.protocol.pooling.figures import Cause
-from comity.steps.pooling.layers import Array, Layer, cells_at, distinct_pairs, ranks_in, starts_of, unpacked
+from comity.steps.pooling.layers import (
+    Array,
+    Layer,
+    cells_at,
+    distinct_pairs,
+    np,
+    ranks_in,
+    starts_of,
+    unpacked,
+)
 
 _DENSE_PAIRS: Final = 65_536
 """Up to so many pairs of cells are counted in a table, and more by sorting."""

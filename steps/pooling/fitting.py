@@ -54,7 +54,7 @@ def fit(
         column, source = terms.column(name), site_name(table, name, columns)
         leave_out = f", or leave the column out with {_flag('without', name)}" if column else ""
         if source is None:
-            yours = next(iter(get_close_matches(name, table.column_names, 1)), "YOURS")
+            yours = next(iter(get_close_matches(name, list[str](table.column_names), 1)), "YOURS")
             misfits[name] = (
                 f"The table has no single column {_wanted(name, columns)!r}:"
                 f" name yours with {_flag('column', f'{name}={yours}')}{leave_out}."
@@ -69,7 +69,9 @@ def fit(
             misfits[name] = f"The column {source!r} {exc}{leave_out}."
         except pa.ArrowException:
             wanted = column.type if column else "text"
-            misfits[name] = f"The column {source!r} has the type {cells.type}: convert it to {wanted}{leave_out}."
+            misfits[name] = (
+                f"The column {source!r} has the type {cells.type}: convert it to {wanted}{leave_out}."
+            )
     return Fitted(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits)
 
 
@@ -231,5 +233,7 @@ def _dates(texts: Any, column: Column) -> Any:
     if not readings:
         raise _MisfitError("has a day that the calendar lacks: correct it, and write dates as 2024-01-31")
     if not readings[0].equals(readings[-1]):
-        raise _MisfitError("has dates that may begin with the day or with the month: write them as 2024-01-31")
+        raise _MisfitError(
+            "has dates that may begin with the day or with the month: write them as 2024-01-31"
+        )
     return readings[0]

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
-import numpy as np
 
 from comity.protocol.pooling.figures import Cause
 
+np: Any = importlib.import_module("numpy")
 Array: TypeAlias = Any
 """An array of numpy."""
 Unit: TypeAlias = Literal["rows", "persons", "values"]

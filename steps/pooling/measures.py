@@ -8,10 +8,8 @@ from fractions import Fraction
 from functools import cached_property
 from typing import Any, Final
 
-import numpy as np
-
 from comity.protocol.pooling.terms import Column
-from comity.steps.pooling.layers import Array, Cells
+from comity.steps.pooling.layers import Array, Cells, np
 
 DOMINANT_PERCENT: Final = 90
 """The two largest persons of a group hold at most so much of a sum."""

@@ -12,7 +12,7 @@ import os
 import sqlite3
 import time
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -201,7 +201,7 @@ class Memory:
         ]
         named = [number for number in ids if table in self._names(number)[0]]
         answered = [number for number in ids if self._value("SELECT 1 FROM layers WHERE ledger = ?", number)]
-        for number in [number for number in named if number in answered] or named or ids:
+        for number in named or ids:
             tables, names = self._names(number)
             hashes = [self._column(number, place) for place in range(len(names))]
             ledger = Ledger(tables, names, hashes, np.frombuffer(self._read(b"present %d" % number), bool))
@@ -210,23 +210,31 @@ class Memory:
                 continue
             numbers = ledger.match(columns, places, person)
             if numbers is not None:
-                break
-        else:
-            if set(named) & set(answered):
-                return None
-            number, ledger, places = max(ids, default=0) + 1, Ledger([], [], [], np.zeros(0, bool)), {}
-            numbers = np.full(len(next(iter(columns.values()))), -1)
+                ledger.update(columns, places, numbers)
+                self._store(number, ledger, table)
+                return Numbering(self.name, number, places, places.get(person)), numbers
+        if set(named) & set(answered):
+            return None
+        number, ledger, places = (
+            max(ids, default=0) + 1,
+            Ledger([], [], [], np.zeros(0, bool)),
+            dict[str, int](),
+        )
+        numbers = np.full(len(next(iter(columns.values()))), -1)
         ledger.update(columns, places, numbers)
+        self._store(number, ledger, table, replaced=named)
+        return Numbering(self.name, number, places, places.get(person)), numbers
+
+    def _store(self, number: int, ledger: Ledger, table: str, replaced: Sequence[int] = ()) -> None:
         with self._database:
             # Drafts about a ledger that this one replaces can no longer be committed.
-            self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in named])
+            self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in replaced])
             self._database.execute("REPLACE INTO ledgers VALUES (?)", (number,))
             self._write(b"names %d" % number, msgpack.encode([sorted({table, *ledger.tables}), ledger.names]))
             self._write(b"present %d" % number, ledger.present.tobytes())
             for place, column in enumerate(ledger.hashes):
                 self._write(b"column %d %d" % (number, place), column.tobytes())
         self._owners.clear()
-        return Numbering(self.name, number, places, places.get(person)), numbers
 
     def has_ledger(self, memory: bytes, ledger: int) -> bool:
         return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))

@@ -7,13 +7,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import duckdb
-import numpy as np
 from msgspec.structs import replace
 
 from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
 from comity.protocol.pooling.terms import Terms
 from comity.steps.pooling.fitting import fit, site_name
-from comity.steps.pooling.layers import Array, Cells, mixed
+from comity.steps.pooling.layers import Array, Cells, mixed, np
 from comity.steps.pooling.measures import Measure
 from comity.steps.pooling.memory import Memory, Numbering
 from comity.steps.pooling.row_numbers import value_hashes
