@@ -99,14 +99,14 @@ def drafted(core: Core, home: Home, form: OfferForm) -> tuple[Offer, bool]:
 
 
 def _earlier_memory(core: Core, home: Home, form: OfferForm) -> bytes | None:
-    """The memory of earlier offers of the same name or the same data, in any coalition. It outlasts a withdrawal."""
+    """The memory of earlier offers of the same table, or of the same data in any coalition. Withdrawals keep it."""
     memories: set[bytes] = set()
     for offer in (offer for holder in core.coalitions for offer in holder.holdings.every(Offer)):
         if offer.member != core.identity.member:
             continue
         earlier = pool_files.form_of(home, offer.id)
         has_same_data = earlier is not None and source_name(core, earlier) == source_name(core, form)
-        if has_same_data or offer.body.table == form.table:
+        if has_same_data or (offer.header.coalition, offer.body.table) == (core.coalition, form.table):
             memories.add(offer.body.memory)
     if len(memories) > 1:
         raise refused(

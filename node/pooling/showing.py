@@ -84,8 +84,8 @@ def own_offer(core: Core, home: Home, offer: Offered, checked: Done) -> OwnOffer
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
         problems.append(
-            "The memory of earlier answers is lost or full, so only ranges of counts leave. To go on without it:"
-            f" comity offer --accept-loss {table}"
+            "The memory of earlier answers is lost or full, or does not recognise these rows. So only ranges of"
+            f" counts leave. To go on without it: comity offer --accept-loss {table}"
         )
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)

@@ -72,12 +72,12 @@ class Terms(Form, frozen=True):
 
     name: Code
     columns: Annotated[tuple[Column, ...], msgspec.Meta(min_length=1, max_length=COLUMNS_MAX)]
+    least_group: LeastGroup
+    questions_per_day: PerDay
     person: Name | None = None
-    least_group: LeastGroup = LEAST_GROUP
     askers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     approval: ClassName | None = None
     zeros: bool = False
-    questions_per_day: PerDay = QUESTIONS_PER_DAY
 
     def __post_init__(self) -> None:
         names = [name.casefold() for name in self.names]

@@ -12,6 +12,8 @@ from comity.steps.pooling.differences import Conflict
 from comity.steps.pooling.layers import COUNTS, Array, Cells, np
 from comity.steps.pooling.measures import Measure
 
+RUNS_MAX: Final = 50
+"""A run has at least this part of its group. Thin tails tell nothing of a quartile, and conflict with each other."""
 MERGING_ROUNDS_MAX: Final = 8
 """Each round compares the runs with all earlier figures. A group that still conflicts afterwards becomes one run."""
 
@@ -54,17 +56,21 @@ def _first_runs(bins: Cells, start: int, width: int, least: int) -> tuple[int, l
     bounds, filled = bins.identified.bounds[start:], np.flatnonzero(sizes).tolist()
     persons = {at: set(bins.identified.person[bounds[at] : bounds[at + 1]][:least].tolist()) for at in filled}
 
-    def closing(places: Sequence[int]) -> list[int]:
-        closed, seen = list[int](), set[int]()
+    def closing(places: Sequence[int], least_rows: int = 0) -> list[int]:
+        closed, seen, rows = list[int](), set[int](), 0
         for place in places:
             seen |= persons[place]
-            if len(seen) >= least:
+            rows += sizes[place]
+            if len(seen) >= least and rows >= least_rows:
                 closed.append(place)
-                seen.clear()
+                seen, rows = set[int](), 0
         return closed
 
-    middle = bisect_left(filled, median)
-    below, above = closing(filled[:middle]), [first - 1 for first in closing(filled[:middle:-1])]
+    middle, share = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
+    below, above = (
+        closing(filled[:middle], share),
+        [first - 1 for first in closing(filled[:middle:-1], share)],
+    )
     if closing([median]):
         below, above = below and [*below[:-1], median - 1], above and [*above[:-1], median]
     elif not closing([at for at in filled if max(below, default=-1) < at <= min(above, default=width)]):

@@ -60,7 +60,7 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
     persons = pa.array(range(len(sample)))
     if proposed.person:
-        fitted = fit(sample, Terms("sample", (), proposed.person), {}, {})
+        fitted = fit(sample, Terms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {})
         if fitted.misfits:
             raise ConfigError(" ".join(fitted.misfits.values()))
         persons = fitted.table[0]
@@ -140,7 +140,7 @@ def _typed(cells: Any) -> tuple[Any, str]:
     if pa.types.is_decimal(cells.type):
         columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
     for column in columns:
-        fitted = fit(pa.table({"value": cells}), Terms("sample", (column,)), {}, {})
+        fitted = fit(pa.table({"value": cells}), Terms("sample", (column,), LEAST_GROUP, 1), {}, {})
         if fitted.misfits:
             continue
         is_code = (

@@ -137,7 +137,7 @@ class SiteRunner(Runner):
             misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
             rows_made=table.rows,
             persons=table.persons,
-            lacks_memory=self._memory(data) is None,
+            lacks_memory=self._memory(data) is None or table.is_unrecognised,
         )
 
     def _answer(self, job: MakeAnswer) -> Done:

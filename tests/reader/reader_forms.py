@@ -172,8 +172,8 @@ FORM_TABLES = """
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
         releases?:Release[0-256] sealed?:class[0-256] recognises?:Recognition[0-32] tables?:Terms[0-64]
-    Terms: name:code columns:Column[1-10000] person?:name least_group?:5-1000000 askers?:member[0-13]
-        approval?:class zeros?:boolean questions_per_day?:1-1000000
+    Terms: name:code columns:Column[1-10000] least_group:5-1000000 questions_per_day:1-1000000 person?:name
+        askers?:member[0-13] approval?:class zeros?:boolean
     Column: name:name type:=boolean|date|decimal|float|integer|text key?:boolean measure?:boolean places?:0-9
         values?:name[0-20000] edges?:decimal[0-256]
     Offer: table:code terms:digest not_after:time least_group:5-1000000 questions_per_day:1-1000000 memory:digest

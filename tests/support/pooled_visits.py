@@ -17,6 +17,8 @@ VISITS = Terms(
         Column("days", "integer", measure=True),
         Column('O"dd name', "text", key=True),
     ),
+    least_group=5,
+    questions_per_day=500,
     person="patient",
 )
 

@@ -22,6 +22,8 @@ from comity.steps.tables.pandas_types import pa
 
 KEY = bytes(range(32))
 VISITS = Terms(
+    least_group=5,
+    questions_per_day=500,
     name="visits",
     person="patient_id",
     columns=(

@@ -16,7 +16,12 @@ from comity.steps.tables.pandas_types import pa
 
 
 def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> Fitted:
-    terms = Terms(name="t", columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
+    terms = Terms(
+        least_group=5,
+        questions_per_day=500,
+        name="t",
+        columns=(Column(name="a", type=kind, key=True, places=2, values=listed),),
+    )
     return fit(pa.table({"A": cells}), terms, {}, {"a": mapping})
 
 
@@ -76,7 +81,11 @@ def test_unlisted_values_need_a_mapping() -> None:
 def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "t.csv").write_bytes(text.encode(encoding))
     terms = Terms(
-        name="t", person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float"))
+        least_group=5,
+        questions_per_day=500,
+        name="t",
+        person="id",
+        columns=(Column(name="city", type="text"), Column(name="x", type="float")),
     )
     table = fit(read_offered(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
     assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}

@@ -19,6 +19,8 @@ from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import KEY, Site, made_up_visits, open_site
 
 TERMS = Terms(
+    least_group=5,
+    questions_per_day=500,
     name="t",
     person="id",
     columns=(
