@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.gate.govern import govern
     from comity.dagster_bridge.io_managers.duckdb_io_manager import GovernedDuckDBIOManager
     from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
+    from comity.dagster_bridge.io_managers.pooled_asset import pooled_asset
     from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
     from comity.dagster_bridge.launch.launcher import GovernedRunLauncher
     from comity.dagster_bridge.partners.assets import partner_assets
@@ -54,6 +55,7 @@ __all__ = [
     "govern",
     "partner_assets",
     "partner_sensor",
+    "pooled_asset",
 ]
 
 _MODULES: Final = {
@@ -75,6 +77,7 @@ _MODULES: Final = {
     "govern": "dagster_bridge.gate.govern",
     "partner_assets": "dagster_bridge.partners.assets",
     "partner_sensor": "dagster_bridge.partners.sensor",
+    "pooled_asset": "dagster_bridge.io_managers.pooled_asset",
 }
 
 

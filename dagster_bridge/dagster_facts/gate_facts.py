@@ -32,7 +32,7 @@ class GateFacts(msgspec.Struct, frozen=True):
 
     `asks_at_step`: the gate signs its own ticket for each run, so only its steps can ask. `stores` says for each asset
     whether its store can put back the version before a wrong one. `purposes` has the purposes of assets that name one.
-    `unseen` are the assets whose declared columns Comity cannot check.
+    `unseen` are the assets whose declared columns Comity cannot check. `pooled` are the pooled assets.
     """
 
     code: str
@@ -46,6 +46,7 @@ class GateFacts(msgspec.Struct, frozen=True):
     purposes: dict[str, str] = {}
     unseen: tuple[str, ...] = ()
     sources: SourcesForm = msgspec.field(default_factory=SourcesForm)
+    pooled: tuple[str, ...] = ()
 
 
 class SeveralGatesError(ConfigError):
@@ -80,7 +81,9 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     if not said:
         return None
     first, *others = (_read(value) for value in said)
-    bare = partial(msgspec.structs.replace, stores={}, purposes={}, unseen=(), sources=SourcesForm())
+    bare = partial(
+        msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourcesForm()
+    )
     if any(bare(other) != bare(first) for other in others):
         raise SeveralGatesError("definitions of this code location were governed with different options")
     stores = {name: kind for each in (first, *others) for name, kind in each.stores.items()}
@@ -94,6 +97,7 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         stores=dict(sorted(stores.items())),
         purposes=purposes,
         unseen=unseen,
+        pooled=tuple(sorted({name for facts in (first, *others) for name in facts.pooled})),
         sources=form_of(sources),
         # If two files have governed an asset, only its step knows which was the last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in given),

@@ -53,6 +53,8 @@ class Unit:
     """The inputs, with those that the run itself makes replaced by what these are made of."""
     together: bool = False
     """Whether Dagster makes its assets only together: one function without `can_subset`, or one graph."""
+    awaits_answers: bool = False
+    """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
 
     @property
     def slots(self) -> frozenset[Slot]:
@@ -85,14 +87,18 @@ class LaunchFacts:
         return frozenset(name for unit in self.units for name in unit.keys)
 
     @property
+    def _known(self) -> Iterable[Unit]:
+        return (unit for unit in self.units if not unit.awaits_answers)
+
+    @property
     def now(self) -> tuple[Unit, ...]:
         """The units whose inputs all exist, up to `LAUNCHED_STEPS_MAX`. The other units ask when they begin."""
-        return tuple(unit for unit in self.units if not unit.inside)[:LAUNCHED_STEPS_MAX]
+        return tuple(unit for unit in self._known if not unit.inside)[:LAUNCHED_STEPS_MAX]
 
     @property
     def later(self) -> tuple[Unit, ...]:
         """The units that read assets which the run itself makes, up to `LAUNCHED_LATER_MAX`."""
-        return tuple(unit for unit in self.units if unit.inside)[:LAUNCHED_LATER_MAX]
+        return tuple(unit for unit in self._known if unit.inside)[:LAUNCHED_LATER_MAX]
 
 
 def launch_facts(
@@ -101,6 +107,7 @@ def launch_facts(
     instance: dg.DagsterInstance,
     stores: Stores,
     unseen: Collection[str],
+    pooled: Collection[str] = (),
 ) -> LaunchFacts | None:
     """The facts of a run that makes assets; None for any other.
 
@@ -120,6 +127,7 @@ def launch_facts(
     units = [
         _unit(name, keys, graph, instance, partitions, stores, unseen) for name, keys in sorted(made.items())
     ]
+    units = [replace(unit, awaits_answers=all(name in pooled for name in unit.keys)) for unit in units]
     return LaunchFacts(graph, _in_order(units), partitions, names_concerned(graph, every)[1])
 
 
@@ -218,4 +226,5 @@ def _placed(unit: Unit, maker: Mapping[Slot, Unit], done: Mapping[str, Unit]) ->
             inside.add(slot)
             outside.update((far.asset, far.partition) for far in done[source.name].outside)
     forms = tuple(InputForm(asset=asset, partition=partition) for asset, partition in sorted(outside))
-    return replace(unit, inside=frozenset(inside), outside=forms)
+    awaits = unit.awaits_answers or any(done[maker[slot].name].awaits_answers for slot in inside)
+    return replace(unit, inside=frozenset(inside), outside=forms, awaits_answers=awaits)

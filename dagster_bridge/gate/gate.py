@@ -27,6 +27,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     gate_of,
     ops_of,
 )
+from comity.dagster_bridge.dagster_facts.pooling_ops import pools
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
@@ -233,12 +234,14 @@ class Gate:
 
     @as_failures()
     def step(self, context: StepExecutionContext) -> GovernedStep | None:
-        """The step with its permit; None if no policy covers it.
+        """The step with its permit; None if no policy covers it, or if it pools answers and asks by itself.
 
         Raises:
             GovernanceFailure: it is refused or still deferred, or the node gives no answer.
         """
         if in_test(context):
+            return None
+        if pools(context.op_def):
             return None
         entry = self._entry(context)
         with entry.lock:

@@ -22,6 +22,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     place_step_gates,
     remove_gate,
 )
+from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
@@ -146,7 +147,7 @@ def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Defi
     return for_trial(definitions, dg.FilesystemIOManager(base_dir=str(place.data)), OUTSIDE, keys)
 
 
-def _facts(gate: Gate) -> GateFacts:
+def _facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
     options = gate.options
     # No launcher reads the facts of a step's process.
     sources = listed(options.sources, () if is_step_process() else options.sources)
@@ -162,6 +163,7 @@ def _facts(gate: Gate) -> GateFacts:
         unseen=tuple(sorted(options.unseen)),
         purposes=dict(sorted(options.purpose.of_assets.items())),
         sources=form_of({name: each.lists for name, each in sources.items()}),
+        pooled=tuple(sorted(pooled_assets(definitions))),
     )
 
 
@@ -211,7 +213,7 @@ def _place(definitions: dg.Definitions, gate: Gate) -> None:
         elif before is not gate:
             # The last call knows all resources.
             before.options.sources.update(gate.options.sources)
-    announce(definitions, _facts(gate))
+    announce(definitions, _facts(definitions, gate))
 
 
 def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurement) -> NodePlace | None:

@@ -319,7 +319,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             stores, unseen = (
                 (gate.stores, frozenset(gate.unseen)) if gate is not None else ({}, frozenset[str]())
             )
-            facts = launch_facts(run, graph, self._instance, stores, unseen)
+            facts = launch_facts(
+                run, graph, self._instance, stores, unseen, gate.pooled if gate is not None else ()
+            )
         except SeveralGatesError:
             # Each step knows its own gate, so the steps ask.
             return PROCEED
@@ -345,7 +347,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if gate is None:
             message = "these definitions have governed assets, and were not passed through govern()"
             return refused(TermForm("definitions_not_governed", message=message))
-        if gate.asks_at_step:
+        if gate.asks_at_step or not facts.now:
             return PROCEED
         form = _form_of(self._instance, run, gate, facts, holds=self._holds())
         return replace(self._decided(form, facts), facts=facts)

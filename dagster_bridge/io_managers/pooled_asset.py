@@ -1,0 +1,197 @@
+"""`pooled_asset`: the pooled answer to a question, as an asset in the store of one of Comity's IO managers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.internals import (
+    StepExecutionContext,
+    current_step,
+    gate_of,
+    say_of_partitions,
+)
+from comity.dagster_bridge.dagster_facts.pooling_ops import pooling, pools
+from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, storing_context
+from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.gate.engine_tables import TRIAL
+from comity.dagster_bridge.gate.failures import as_failures, failure_of
+from comity.dagster_bridge.gate.gate import Gate
+from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
+from comity.dagster_bridge.gate.output_stores import manager_of
+from comity.dagster_bridge.gate.written import RECORD
+from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
+from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.node.client import TermForm
+from comity.node.client.local_node import LocalNode
+from comity.node.client.ticket_tags import ticket_in
+from comity.protocol.errors import ConfigError
+from comity.steps.course.asking import require_wait
+from comity.steps.course.errors import StepDeferred, StepRefused
+from comity.steps.node_access.preview_choice import PREVIEW
+from comity.steps.storage.port import Slot
+
+if TYPE_CHECKING:
+    from comity.steps.pooling.asking import Outcome, Wish
+
+QUESTION: Final = "comity/question"
+"""On a materialization of a pooled asset: the id of its question."""
+SITES: Final = "comity/sites"
+"""On a materialization or failure of a pooled asset: the state of each site, such as `answered` or `waits`."""
+
+_OPTIONS: Final = (
+    "automation_condition", "code_version", "deps", "description", "group_name", "key_prefix", "kinds", "metadata",
+    "op_tags", "owners", "pool", "retry_policy", "tags",
+)  # fmt: skip
+
+
+def pooled_asset(  # every option has a default; nobody gives them by position
+    name: str,
+    sql: str,
+    *,
+    sites: Sequence[str] = (),
+    partial: bool = False,
+    by_site: bool = False,
+    purpose: str = "",
+    coalition: str = "",
+    wait_max_s: float | None = None,
+    io_manager_key: str = "io_manager",
+    **options: Any,
+) -> dg.AssetsDefinition:
+    """An asset with the pooled answer to one question. The sites are among its owners, and those of later assets.
+
+    Pass it through `govern` with your other assets. If an answer is missing, the step fails with `StepDeferred`, and a
+    retry collects what has arrived since. The step is refused in a preview, on a local node, and under a launch ticket.
+
+    Args:
+        name: the name of the asset.
+        sql: one SELECT on one offered table.
+        sites: the members to ask; by default all that offer the table. Dagster's graph shows named sites upstream.
+        partial: whether to pool without the sites that give no answer. No figure is exact then.
+        by_site: whether each site's own figures are rows, too.
+        purpose: the purpose of the question; otherwise that of the run, of `govern`, or of the node.
+        coalition: the name of the coalition, if several have the table.
+        wait_max_s: the seconds to wait for sites that wait or are offline; otherwise as in `govern`.
+        io_manager_key: the key of a `GovernedFilesIOManager` or a `GovernedDuckDBIOManager`.
+        options: options of `dg.asset`, such as `group_name` and `retry_policy`. Inputs and partitions are refused.
+
+    Raises:
+        ConfigError: an option is wrong.
+    """
+    if isinstance(sites, str):
+        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+    for option in sorted(options.keys() - _OPTIONS):
+        raise ConfigError(f"pooled_asset() takes no {option}. It passes on only {', '.join(_OPTIONS)}")
+    require_wait(wait_max_s or 0.0)
+    members = sorted(set(sites))
+
+    def pool() -> Any:
+        from comity.steps.pooling.asking import Wish
+
+        with as_failures():
+            try:
+                _materialize(Wish(sql, members, partial, by_site), coalition, wait_max_s)
+            except ConfigError as exc:
+                cause = TermForm("config_wrong", message=str(exc))
+                raise StepRefused(f"{name} is not pooled: {exc}", [cause]) from exc
+        # Without a value, Dagster does not call the IO manager.
+        return dg.MaterializeResult[Any]()
+
+    # Dagster 1.12 takes no dot in the key of a dependency.
+    answers = (dg.AssetKey([re.sub(r"\W", "_", site), "answers"]) for site in members)
+    metadata: Mapping[str, Any] = options.get("metadata") or {}
+    options["deps"] = [*answers, *(options.get("deps") or ())]
+    options["metadata"] = {**metadata, PURPOSE_KEY: purpose} if purpose else metadata
+    asked = ", ".join(members) or "all sites that offer the table"
+    options.setdefault("description", f"Pooled from {asked}.\n\n```sql\n{sql}\n```")
+    define: Any = dg.asset
+    asset: dg.AssetsDefinition = define(name=name, io_manager_key=io_manager_key, **options)(pooling(pool))
+    return asset
+
+
+def _materialize(wish: Wish, coalition: str, wait_max_s: float | None) -> None:
+    """Ask as the gate's options say, and store the result as the asset of the current step."""
+    context = current_step()
+    if context is None or in_test():
+        raise ConfigError(
+            "a test asks no site. Define an asset of the same name with made-up figures in its place"
+        )
+    gate, output = _gate(context), context.step.step_outputs[0]
+    key, manager = output.properties.asset_key, manager_of(context, output.name)
+    is_alone = (
+        pools(context.op_def) and len(context.step.step_outputs) == 1 and not context.node_handle.parent
+    )
+    if key is None or not is_alone or any(partitions_of(context, key)):
+        raise ConfigError(
+            "its op is part of something else, or has partitions. Use the asset as pooled_asset() returns it"
+        )
+    if not isinstance(manager, GovernedIOManager):
+        raise ConfigError(
+            f"its IO manager is {type(manager).__name__}, and only Comity's stores keep pooled tables. Give it the"
+            " io_manager_key of a GovernedFilesIOManager or a GovernedDuckDBIOManager"
+        )
+    options, attempt = gate.options, context.previous_attempt_count
+    wish = replace(
+        wish,
+        purpose=options.purpose.nearest(
+            [name_in(context, key)], context.dagster_run.tags.get(PURPOSE_KEY, "")
+        ),
+        credential=options.credential,
+        wait_max_s=options.wait_max_s if wait_max_s is None else wait_max_s,
+        table=(Slot(tuple(key.path), ""), manager._store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        # An earlier attempt may have begun its work with other answers.
+        run=f"{context.run_id}-{attempt}" if attempt else context.run_id,
+    )
+    outcome = _pooled(context, gate, wish, coalition)
+    PickledValues(context.instance).forget(storing_context(context, output.name, None))
+    metadata = {
+        RECORD: dg.MetadataValue.text(outcome.table_version),
+        CONTENT: dg.MetadataValue.text(BOUND),
+        QUESTION: dg.MetadataValue.text(outcome.question.question),
+        SITES: dg.MetadataValue.json({site: answer.state for site, answer in outcome.sites.items()}),
+    }
+    say_of_partitions(context, key, {"": metadata})
+
+
+def _gate(context: StepExecutionContext) -> Gate:
+    """The gate of a step. Raises: ConfigError: it has none, or the step does not run as production's automation."""
+    gate = gate_of(context.op_def)
+    if not isinstance(gate, Gate):
+        raise ConfigError("these definitions are not governed: pass them through govern(defs)")
+    options = gate.options
+    if isinstance(options.home, LocalNode) or TRIAL in context.job_def.resource_defs:
+        raise ConfigError(
+            "a developer's node has no sites to ask. Set COMITY_HOME to your organization's node"
+        )
+    if options.credential.startswith(PREVIEW):
+        raise ConfigError(
+            "a preview asks no site. Leave the asset out of the run: later assets read production's version"
+        )
+    if options.requester is not None or ticket_in(context.dagster_run.tags):
+        raise ConfigError(
+            "a question needs a credential for automation. Materialize the asset in a run without a launch ticket"
+        )
+    return gate
+
+
+def _pooled(context: StepExecutionContext, gate: Gate, wish: Wish, coalition: str) -> Outcome:
+    from comity.steps.pooling.asking import in_words, pooled
+
+    try:
+        client = gate.client().within(coalition)
+        return pooled(
+            client, wish, lambda site, answer: context.log.info("Comity: %s", in_words(site, answer))
+        )
+    except StepDeferred as exc:
+        if "answer_missing" not in exc.codes:
+            raise
+        remedy = "Materialize the asset again later. To do without these sites, give it partial=True"
+        failure = failure_of(StepDeferred(f"{exc}. {remedy}", exc.causes))
+        failure.metadata = {**failure.metadata, SITES: dg.MetadataValue.json(exc.details)}
+        failure.allow_retries = True
+        raise failure from exc

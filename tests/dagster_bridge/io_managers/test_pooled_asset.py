@@ -1,0 +1,137 @@
+"""Pooled assets in runs of Dagster."""
+
+import functools
+
+import dagster as dg
+import pandas as pd
+import pytest
+
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern, pooled_asset
+from comity.dagster_bridge.dagster_facts.internals import function_of
+from comity.node.client.ticket_tags import TICKET_TAG
+from comity.protocol.errors import ConfigError
+from fake_node import execute
+from launching import launching
+from pooling import TOTAL, WARDS, asked, offer, officer, study, terms, visits
+from studies import INSTITUTE, NORTH, SOUTH, studies
+
+SQL = WARDS.format("visits")
+
+
+def run(assets, home, folder, *, tags=None, **options):
+    resources = {
+        "io_manager": GovernedFilesIOManager(base=str(folder / "data")),
+        "duckdb": GovernedDuckDBIOManager(database=str(folder / "tables.duckdb")),
+        "plain": dg.InMemoryIOManager(),
+    }
+    defs = govern(dg.Definitions(assets, resources=resources), home=home, wait_max_s=10, **options)
+    return defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False, tags=tags)
+
+
+def failure(result):
+    (event,) = result.get_step_failure_events()
+    return event.step_failure_data.user_failure_data
+
+
+def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
+    wards = pooled_asset("wards", SQL, sites=[NORTH, SOUTH], wait_max_s=0, retry_policy=dg.RetryPolicy())
+    total = pooled_asset(
+        "total",
+        TOTAL.format("visits"),
+        partial=True,
+        wait_max_s=0,
+        io_manager_key="duckdb",
+        key_prefix="study",
+    )
+
+    @dg.asset
+    def paper(wards: pd.DataFrame, total: pd.DataFrame) -> pd.DataFrame:
+        assert (list(wards.patients), list(total.patients_low)) == ([60], [20])
+        return wards
+
+    assert {key.to_user_string() for key in wards.dependency_keys} == {
+        "north_example/answers",
+        "south_example/answers",
+    }
+    with studies() as here:
+        institute, north, south = study(here, terms("visits"))
+        offer(north, institute, "visits", visits(east=40), "--approval", "officer")
+        offer(south, institute, "visits", visits(east=20))
+        deferred = run([wards], institute.home, tmp_path)
+        assert deferred.retry_attempts_for_node("wards") == 1
+        assert failure(deferred).metadata["comity/outcome"].value == "defer"
+        assert failure(deferred).metadata["comity/sites"].value == {NORTH: "waits", SOUTH: "answered"}
+
+        north.comity(
+            "release",
+            "approve",
+            asked(north, "visits")["answer_asset"],
+            "--to",
+            INSTITUTE,
+            "--yes",
+            *officer(north),
+        )
+        result = run([wards, total, paper], institute.home, tmp_path)
+        assert result.success, failure(result)
+        (made,) = result.asset_materializations_for_node("wards")
+        assert made.metadata["comity/sites"].value == {NORTH: "answered", SOUTH: "answered"}
+        # Two pooled assets, each with its figures, and the paper.
+        assert len(institute.records("home", "actuation")) == 5
+        for name in ("wards", "paper"):
+            assert institute.version(name, "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+
+
+@pytest.mark.parametrize(
+    ("manager", "options", "words"),
+    [
+        ("plain", {}, "only Comity's stores"),
+        ("io_manager", {"credential": "preview/pr-1"}, "a preview asks no site"),
+        ("io_manager", {"ticket": "ticket"}, "without a launch ticket"),
+        ("io_manager", {"tags": {TICKET_TAG: "ticket"}}, "without a launch ticket"),
+    ],
+)
+def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
+    result = run([pooled_asset("wards", SQL, io_manager_key=manager)], tmp_path, tmp_path, **options)
+    assert words in failure(result).description
+
+
+@pytest.mark.parametrize("options", [{"sites": NORTH}, {"partitions_def": None}, {"wait_max_s": -1}])
+def test_a_wrong_option_is_refused_at_once(options):
+    with pytest.raises(ConfigError, match=next(iter(options))):
+        pooled_asset("wards", SQL, **options)
+
+
+def test_a_function_that_looks_like_a_pooled_asset_meets_the_gate(node, tmp_path):
+    @dg.asset(name="wards")
+    @functools.wraps(function_of(pooled_asset("wards", SQL).op))
+    def wrapped():
+        return pd.DataFrame({"patients": [1]})
+
+    run([wrapped], node.home, tmp_path)
+    assert [form.step for form in node.steps] == ["wards"]
+
+
+LAUNCHED = """
+import dagster as dg
+from comity.dagster_bridge import govern, pooled_asset
+
+@dg.asset
+def b(a): ...
+
+@dg.asset
+def other(): ...
+
+defs = dg.Definitions([pooled_asset("a", "SELECT count(*) FROM visits", sites=["north.example"]), b, other])
+GOVERN
+"""
+
+
+def test_the_launch_gate_asks_only_for_the_other_assets(node, tmp_path):
+    node.otherwise = execute
+    node.governs("*/**")
+    with launching(tmp_path, node, definitions=LAUNCHED) as queue:
+        runs = [queue.submit("a", "b", "other"), queue.submit("a")]
+        queue.turn()
+        (form,) = node.launches
+        assert ([unit.step for unit in form.steps], form.later) == (["other"], [])
+        assert sorted(queue.launched) == sorted(runs)
