@@ -53,6 +53,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "home",
         "lineage",
         "log",
+        "pool",
         "sealed",
         "values",
     ]

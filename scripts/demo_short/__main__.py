@@ -6,112 +6,37 @@ This program types the commands that people of the two would type, and fails if 
 from __future__ import annotations
 
 import argparse
-import shlex
 import shutil
-import subprocess
 import sys
-import tempfile
-import textwrap
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from pyarrow.parquet import read_table
 
 from comity.node.dev.founding import free_ports
-from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
-from comity.node.dev.processes import Child, end_processes, environment, require_ready, start_process
-from comity.protocol.errors import ComityError
+from comity.node.dev.processes import end_processes, require_ready
 from comity.protocol.sealing import MAGIC
+from demo_short.terminal import RUNNING, Folder, each_runs, perform, require, say
 
 HERE: Final = Path(__file__).parent
-PROGRAMS: Final = Path(sys.executable).parent
 WAIT_S: Final = 60
 """Time for the institute's step to ask, and for the step to go on."""
-PLACE_BYTES_MAX: Final = 64
-"""Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
-BEGAN: Final = time.monotonic()
-RUNNING: Final[list[Child]] = []
-"""Commands that go on beside this program. They end with it."""
 MAKE: Final = "dagster asset materialize -f definitions.py --select"
 NEXT: Final = """\
 scripts/demo --keep DIR     leaves both projects, their nodes' homes and the proof in DIR
 scripts/demo-audit DIR      verifies that proof and the report again, without a node
+scripts/demo --pool         asks three clinics one question, and pools their answers
 scripts/demo --all          tells the whole story: four organizations, faults, an agent, a new rule
 docs/quickstart.md          governs a Dagster project of your own, in ten minutes"""
-
-
-class DemoError(ComityError):
-    """A command has failed, or a claim does not hold."""
-
-
-class Folder:
-    """The folder in which somebody types commands."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        path.mkdir()
-        homes = {"HOME": f"{path}", "COMITY_HOME": f"{path}/node", "DAGSTER_HOME": f"{path}/dagster"}
-        plain = {"NO_COLOR": "1", "DAGSTER_DISABLE_TELEMETRY": "yes"}
-        self._variables = environment(**homes, **plain, COMITY_COALITION="study")
-
-    def start(self, command: str, *, speaks: bool = False) -> Child:
-        """Start a command that goes on beside this program. Its log is in the folder."""
-        program, *words = shlex.split(command)
-        log = self.path / f"{program}.log"
-        argv = [str(PROGRAMS / program), *words]
-        with uninterrupted():
-            child = start_process(command, argv, log, self._variables, cwd=self.path, speaks=speaks)
-            RUNNING.append(child)
-        return child
-
-    def run(self, command: str) -> str:
-        """Run a command to its end, and return what it prints."""
-        child = self.start(command, speaks=True)
-        answer = child.output.read().decode()
-        require(child.process.wait() == 0, f"`{command}` succeeds:\n{answer}")
-        RUNNING.remove(child)
-        child.end(0)
-        return answer
-
-    def ask(self, command: str, *beginnings: str, within_s: float = 0.0) -> str:
-        """A command, and the lines of its answer that begin like this. All have to be there in time."""
-        deadline = time.monotonic() + within_s
-        while True:
-            answer = self.run(command)
-            lines = [line.strip() for line in answer.splitlines() if line.strip().startswith(beginnings)]
-            if len(lines) == len(beginnings):
-                return "\n".join([f"$ {command}", *lines])
-            require(time.monotonic() < deadline, f"`{command}` answers {beginnings}:\n{answer}")
 
 
 class Organization(Folder):
     """A member of the coalition, with a Dagster project."""
 
     def __init__(self, place: Path, name: str) -> None:
-        super().__init__(place / name)
+        super().__init__(place / name, COMITY_COALITION="study")
         (self.path / "dagster").mkdir()
         shutil.copy(HERE / f"{name}.py", self.path / "definitions.py")
-
-
-def say(sentence: str, shown: str = "") -> None:
-    """Print what happens, and below it a part of a file, or a command and its answer."""
-    print(f"\n{time.monotonic() - BEGAN:4.0f} s  {sentence}", flush=True)
-    if shown:
-        print(textwrap.indent(shown, " " * 10), flush=True)
-
-
-def require(holds: object, claim: str) -> None:
-    """End the demo if a claim does not hold."""
-    if not holds:
-        raise DemoError(f"this does not hold: {claim}")
-
-
-def each_runs(commands: dict[Organization, str]) -> None:
-    """Let organizations run a command at the same time."""
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(Organization.run, commands, commands.values()))
 
 
 def found(clinic: Organization, institute: Organization) -> None:
@@ -226,8 +151,7 @@ def tell(place: Path) -> None:
     say("The auditor verifies the clinic's report, with the institute's roots:", checked)
 
 
-def wanted_place() -> Path | None:
-    """The folder that the command line names, if it names one."""
+def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
         description="A clinic releases data to an institute. Each has its own node and Dagster project.",
@@ -236,41 +160,7 @@ def wanted_place() -> Path | None:
     parser.add_argument(
         "--all", action="store_true", help="tell the whole story of four organizations instead"
     )
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="leave everything in DIR (new or empty)")
-    keep: Path | None = parser.parse_args().keep
-    if keep is None:
-        return None
-    if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
-        parser.error(f"{keep} is there already, and not an empty folder")
-    if len(str(keep.absolute()).encode()) > PLACE_BYTES_MAX:
-        parser.error(f"the path of --keep has at most {PLACE_BYTES_MAX} bytes: a node's socket lies below it")
-    keep.mkdir(parents=True, exist_ok=True)
-    return keep.absolute()
-
-
-def main() -> int:
-    """Run the demo, and return its exit status: 0 only if every claim holds."""
-    keep = wanted_place()
-    place = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
-    heed_interrupts()
-    try:
-        tell(place)
-    except KeyboardInterrupt:
-        return 130
-    except (ComityError, OSError, subprocess.SubprocessError) as exc:
-        print(
-            f"\nThe demo has failed: {exc}",
-            *(each.tail() for each in RUNNING if each.process.poll()),
-            file=sys.stderr,
-        )
-        return 1
-    finally:
-        ignore_interrupts()
-        end_processes(RUNNING)
-        if keep is None:
-            shutil.rmtree(place, ignore_errors=True)
-    say("Next:", NEXT)
-    return 0
+    return perform(parser, tell, NEXT)
 
 
 if __name__ == "__main__":

@@ -78,6 +78,21 @@ def processes_naming(text: str) -> list[str]:
 
 
 @pytest.mark.slow
+def test_three_clinics_answer_one_question_and_a_stranger_verifies_it(place: Path) -> None:
+    """The demo fails by itself if a claim does not hold."""
+    done = subprocess.run(
+        [SCRIPTS / "demo", "--pool", "--keep", place],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "comity verify changed.proof" in done.stdout
+    assert processes_naming(str(place)) == []
+
+
+@pytest.mark.slow
 def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path) -> None:
     """The demo fails by itself if a claim does not hold. `scripts/demo-audit` verifies what it has left."""
     done = subprocess.run(

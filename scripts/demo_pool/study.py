@@ -1,0 +1,142 @@
+"""An institute and some clinics, from empty folders to a coalition with a table. `scripts/bench pool` uses it, too."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import duckdb
+
+from comity.node.client import NodeClient, pool_client
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.invitation_fingerprint import founders_fingerprint
+from comity.node.dev.founding import free_ports
+from comity.node.dev.processes import POLL_S, READY_S, Child, end_processes, require_ready
+from comity.node.home.home import Home
+from demo_short.terminal import RUNNING, Folder, each_runs, require
+
+WARDS: Final = (
+    "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) AS days FROM visits GROUP BY ALL"
+)
+_VISITS: Final = """
+SELECT $site || '-' || patient AS patient_id,
+    CASE WHEN patient < $burns THEN 'burns'
+        ELSE ['cardiology', 'oncology', 'surgery'][1 + (md5_number_lower($site || visit) % 3)::INT] END AS ward,
+    $sexes[1 + patient % 2] AS sex,
+    18 + (md5_number_lower($site || patient) % 73)::INT AS age,
+    2015 + (md5_number_upper($site || visit) % 11)::INT AS year,
+    1 + (md5_number_lower($site || visit) % 14)::INT AS days
+FROM (SELECT range AS visit, range // 2 AS patient FROM range($rows))
+"""
+
+
+class Member(Folder):
+    """An organization with a node. `commands` are all that were typed in its folder."""
+
+    def __init__(self, place: Path, name: str) -> None:
+        super().__init__(place / name)
+        self.name, self.home = f"{name}.example", Home(self.path / "node")
+        self.commands: list[str] = []
+
+    def start(self, command: str, *, speaks: bool = False) -> Child:
+        self.commands.append(command)
+        return super().start(command, speaks=speaks)
+
+    def client(self, role: str = "bridge") -> NodeClient:
+        return NodeClient.of_home(self.home.path, role).within("study")
+
+    def write_visits(
+        self, file: str, rows: int, burns: int, sexes: Sequence[str] = ("female", "male")
+    ) -> None:
+        """Make up two visits of each patient. `burns` is the number of patients in that ward."""
+        values = {"site": self.path.name, "rows": rows, "burns": burns, "sexes": list(sexes)}
+        path = str(self.path / file).replace("'", "''")
+        with duckdb.connect() as database:
+            database.execute("SET enable_progress_bar = false")
+            database.execute(f"COPY ({_VISITS}) TO '{path}'", values)
+
+
+class Study:
+    """The members. Only the institute opens a port, so it relays between the clinics."""
+
+    def __init__(self, place: Path, clinics: Sequence[str]) -> None:
+        self.members = [Member(place, name) for name in ("institute", *clinics)]
+        self.institute, *self.clinics = self.members
+        self.nodes: list[Child] = []
+
+    @property
+    def roots(self) -> Path:
+        return self.institute.home.coalitions()[-1].roots
+
+    def init(self) -> None:
+        addresses = {self.institute: f"127.0.0.1:{free_ports(1)[0]}"} | dict.fromkeys(self.clinics, "none")
+        each_runs(
+            {
+                member: f"comity init {member.name} --address {address}"
+                for member, address in addresses.items()
+            }
+        )
+
+    def start(self) -> None:
+        # A node ends with this program, however this program ends.
+        command = "comity node start --json --until-eof --log-file node.log"
+        self.nodes = [member.start(command, speaks=True) for member in self.members]
+        for node in self.nodes:
+            require_ready(node)
+
+    def stop(self) -> None:
+        _end(self.nodes)
+
+    def invite(self, options: str = "") -> str:
+        """Found the coalition by one invitation. Returns the command, without the options that answer its prompts."""
+        self.institute.write_visits("visits.csv", 1_000, 50)
+        # People compare the fingerprint in a phone call.
+        fingerprint = founders_fingerprint(
+            read_card(member.home.card).entry().member() for member in self.members
+        )
+        answers = f"--fingerprint {fingerprint.hex()} --automation data-steward --json"
+        members = " ".join(f"--member {clinic.name}" for clinic in self.clinics)
+        command = f"comity coalition invite --name study --table visits.csv {members}"
+        inviting = self.institute.start(f"{command} {options} {answers}", speaks=True)
+        invited = json.loads(inviting.line(READY_S))
+        require("codes" in invited, f"the invitation has codes: {invited}")
+        each_runs(
+            {
+                clinic: f"comity coalition join {invited['codes'][clinic.name]} {answers}"
+                for clinic in self.clinics
+            }
+        )
+        inviting.output.read()
+        require(inviting.process.wait() == 0, "the invitation succeeds")
+        _end([inviting])
+        return command
+
+    def await_votes(self) -> None:
+        def all_vote() -> bool:
+            states = (member.client("reader").status() for member in self.members)
+            return all(state["votes"] and state["reachable"] == len(self.members) for state in states)
+
+        _await(all_vote, "all nodes are connected and vote")
+
+    def await_offers(self) -> None:
+        client = self.institute.client()
+        _await(
+            lambda: len(pool_client.offered_tables(client)[0].offers) == len(self.clinics),
+            "the institute has all offers",
+        )
+
+
+def _end(children: Sequence[Child]) -> None:
+    end_processes(children)
+    for child in children:
+        RUNNING.remove(child)
+
+
+def _await(holds: Callable[[], bool], claim: str) -> None:
+    deadline = time.monotonic() + READY_S
+    while not holds():
+        require(time.monotonic() < deadline, claim)
+        time.sleep(POLL_S)

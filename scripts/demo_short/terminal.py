@@ -1,0 +1,131 @@
+"""Types the commands of a demo, prints its story, and ends all its processes."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import textwrap
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
+from comity.node.dev.processes import Child, end_processes, environment, start_process
+from comity.protocol.errors import ComityError
+
+PROGRAMS: Final = Path(sys.executable).parent
+PLACE_BYTES_MAX: Final = 64
+"""Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
+BEGAN: Final = time.monotonic()
+RUNNING: Final[list[Child]] = []
+"""Commands that go on beside this program. They end with it."""
+
+
+class DemoError(ComityError):
+    """A command has failed, or a claim does not hold."""
+
+
+class Folder:
+    """The folder in which somebody types commands."""
+
+    def __init__(self, path: Path, **variables: str) -> None:
+        self.path = path
+        path.mkdir()
+        homes = {"HOME": f"{path}", "COMITY_HOME": f"{path}/node", "DAGSTER_HOME": f"{path}/dagster"}
+        plain = {"NO_COLOR": "1", "DAGSTER_DISABLE_TELEMETRY": "yes"}
+        self._variables = environment(**homes, **plain, **variables)
+
+    def start(self, command: str, *, speaks: bool = False) -> Child:
+        """Start a command that goes on beside this program. Its log is in the folder."""
+        program, *words = shlex.split(command)
+        log = self.path / f"{program}.log"
+        argv = [str(PROGRAMS / program), *words]
+        with uninterrupted():
+            child = start_process(command, argv, log, self._variables, cwd=self.path, speaks=speaks)
+            RUNNING.append(child)
+        return child
+
+    def run(self, command: str, status: int = 0) -> str:
+        """Run a command to its end, and return what it prints. After a failure, that includes its errors."""
+        log = self.path / f"{command.split(maxsplit=1)[0]}.log"
+        logged = log.stat().st_size if log.exists() else 0
+        child = self.start(command, speaks=True)
+        answer = child.output.read().decode()
+        require(child.process.wait() == status, f"`{command}` ends with status {status}:\n{answer}")
+        RUNNING.remove(child)
+        child.end(0)
+        return answer + (log.read_bytes()[logged:].decode() if status else "")
+
+    def ask(self, command: str, *beginnings: str, within_s: float = 0.0) -> str:
+        """A command, and the lines of its answer that begin like this. All have to be there in time."""
+        deadline = time.monotonic() + within_s
+        while True:
+            answer = self.run(command)
+            lines = [line.strip() for line in answer.splitlines() if line.strip().startswith(beginnings)]
+            if len(lines) == len(beginnings):
+                return "\n".join([f"$ {command}", *lines])
+            require(time.monotonic() < deadline, f"`{command}` answers {beginnings}:\n{answer}")
+
+
+def say(sentence: str, shown: str = "") -> None:
+    """Print what happens, and below it a part of a file, or a command and its answer."""
+    print(f"\n{time.monotonic() - BEGAN:4.0f} s  {sentence}", flush=True)
+    if shown:
+        print(textwrap.indent(shown, " " * 10), flush=True)
+
+
+def require(holds: object, claim: str) -> None:
+    """End the demo if a claim does not hold."""
+    if not holds:
+        raise DemoError(f"this does not hold: {claim}")
+
+
+def each_runs(commands: Mapping[Folder, str]) -> None:
+    """Let organizations run a command at the same time."""
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Folder.run, commands, commands.values()))
+
+
+def _wanted_place(parser: argparse.ArgumentParser) -> Path | None:
+    """The folder that the command line names, if it names one."""
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="leave everything in DIR (new or empty)")
+    keep: Path | None = parser.parse_args().keep
+    if keep is None:
+        return None
+    if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
+        parser.error(f"{keep} is there already, and not an empty folder")
+    if len(str(keep.absolute()).encode()) > PLACE_BYTES_MAX:
+        parser.error(f"the path of --keep has at most {PLACE_BYTES_MAX} bytes: a node's socket lies below it")
+    keep.mkdir(parents=True, exist_ok=True)
+    return keep.absolute()
+
+
+def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_steps: str) -> int:
+    """Run the demo, and return its exit status: 0 only if every claim holds."""
+    keep = _wanted_place(parser)
+    place = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
+    heed_interrupts()
+    try:
+        tell(place)
+    except KeyboardInterrupt:
+        return 130
+    except (ComityError, OSError, subprocess.SubprocessError) as exc:
+        print(
+            f"\nThe demo has failed: {exc}",
+            *(each.tail() for each in RUNNING if each.process.poll()),
+            file=sys.stderr,
+        )
+        return 1
+    finally:
+        ignore_interrupts()
+        end_processes(RUNNING)
+        if keep is None:
+            shutil.rmtree(place, ignore_errors=True)
+    say("Next:", next_steps)
+    return 0
