@@ -95,6 +95,20 @@ def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
     assert words in failure(result).description
 
 
+def test_an_asset_that_no_policy_covers_is_not_pooled(node, tmp_path):
+    node.governs("*/other")
+    assert "[[assets]]" in failure(run([pooled_asset("wards", SQL)], node.home, tmp_path)).description
+
+
+def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_LOCAL", "1")
+    # The report of the refusal would start the node.
+    monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.failed", lambda *_: None)
+    (tmp_path / "definitions.py").touch()
+    result = run([pooled_asset("wards", SQL)], None, tmp_path, code_root=tmp_path)
+    assert "no sites to ask" in failure(result).description
+
+
 @pytest.mark.parametrize("options", [{"sites": NORTH}, {"partitions_def": None}, {"wait_max_s": -1}])
 def test_a_wrong_option_is_refused_at_once(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
