@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client import NodeError, WorkerAccess
+from comity.node.client import NodeClient, NodeError, WorkerAccess
 from comity.node.client.local_node import LocalNode
 from comity.node.client.observed import EVERYTHING, Observed, read_observed
 from comity.protocol.errors import ConfigError
@@ -123,7 +123,11 @@ def may_govern(home: NodePlace | None, made: Iterable[str], origins: Iterable[st
 
 def _asked_for(access: WorkerAccess) -> GovernedAssets:
     try:
-        found = PatientClient(client_of(access), WORKER_WAIT_S).governed_assets()
+        return governed_at(PatientClient(client_of(access), WORKER_WAIT_S))
     except NodeError as exc:
         raise ConfigError(f"the node does not say which assets are governed: {exc}") from exc
-    return GovernedAssets(found.member, found.patterns, found.namespaces, Observed(tuple(found.observed)))
+
+
+def governed_at(client: NodeClient) -> GovernedAssets:
+    form = client.governed_assets()
+    return GovernedAssets(form.member, form.patterns, form.namespaces, Observed(tuple(form.observed)))
