@@ -373,7 +373,7 @@ class _Node:
             from comity.node.page.app import Shown
 
             self._shown[core.coalition.hex()] = Shown(
-                service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners
+                service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners, self.site
             )
 
     async def _run_part(

@@ -74,7 +74,11 @@ class Finding:
     def sentence(self, past: Past) -> str:
         body, header = self.said.body, self.said.header
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
-        is_withdrawn = self.what == "revoked" and self.target.header.kind in ("observation", "intent")
+        is_withdrawn = self.what == "revoked" and self.target.header.kind in (
+            "observation",
+            "intent",
+            "offer",
+        )
         what = "was withdrawn" if is_withdrawn else _WORDS.get(self.what, f"was {self.what}")
         return (
             f"Found since: {_named(self.target, past)} {what} at {date_of(header.at)}, by the word of {header.member}"
@@ -88,6 +92,8 @@ def _named(record: Stored, past: Past) -> str:
     kind, short = record.header.kind, record.id.hex()[:16]
     if kind == "credential":
         return f"the credential of {past.holder(record.id)[0]}"
+    if kind == "offer":
+        return f"the offer {short} of the table {record.body.table}"
     if kind == "actuation":
         return f"version {short} of {assets_as_written(record.body.asset)}"
     if kind == "observation" and record.body.claim in OUTCOMES:

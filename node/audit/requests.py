@@ -21,13 +21,15 @@ from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEM
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
-from comity.node.audit.rows import FOUND_NO_FILE, UNSEEN, Row, Texts
+from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, Row, Texts
 from comity.node.client.engine_types import enforced, not_allowed
 from comity.node.client.look_forms import LOOKED
+from comity.node.messages.pooled import PADDED
 from comity.node.store.history import Stored
 from comity.protocol.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.outcome import Cause, Mode, Need, ranges_count
+from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.reviews import OUTCOMES
 from comity.protocol.spelling import assets_as_written, column_as_written
 from comity.protocol.toml_values import date_of
@@ -195,6 +197,10 @@ class Request:
             record=self.intent.id.hex(),
             orchestrator=intent.run.orchestrator,
         )
+        if group.media_type == EXTRACT_TYPE:
+            row.text = OFFERED
+        elif group.media_type in PADDED:
+            row.text = f"It names the question {row.code[:16]}. Records of figures state no rows and no size."
         self._add_votes(row, index, group, decision)
         return row
 
@@ -210,6 +216,7 @@ class Request:
         contents = [each.body.content for each in made]
         is_elsewhere = not made and row.member != self.past.member and row.outcome in ("execute", "restrict")
         is_uncounted = any(each.bound_by == "nothing" and not each.rows for each in contents)
+        is_uncounted |= any(content.media_type in PADDED for content in contents)
         row.rows_made = None if is_elsewhere or is_uncounted else sum(each.rows for each in contents)
         if row.outcome == "restrict" and any(not each.columns for each in contents):
             row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
@@ -462,6 +469,7 @@ def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
         row.asset, row.purpose, row.owners = assets_as_written(made.body.asset), state.purpose, state.owners
         row.classes = in_order(_classes(past, epoch, made.body.asset, state, made.body.content.columns))
         row.versions = (made.id.hex(),)
+        row.rows_made = None if made.body.content.media_type in PADDED else 0
     if outcome == "copied":
         row.own_word = f"Only {header.member} says that the copy was made."
         row.approved_by = in_order(map(past.approver, matter.approvals()))

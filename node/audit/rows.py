@@ -29,6 +29,7 @@ OUTCOMES: Final = {
 }
 """The outcomes of rows, each in plain words."""
 UNSEEN: Final = "A version names no columns, so no record shows that its step kept to the permit."
+OFFERED: Final = "The request is for an extract of an offered table, which never becomes a version."
 Texts = tuple[str, ...]
 _OF_RESULTS: Final = {
     "result_waits": "{who} kept {version} until people approve a copy for {to}.",
@@ -173,6 +174,8 @@ def in_words(row: Row) -> str:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
         wanted = f"make {row.asset}" + (f" from {_some(row.inputs)}" if row.inputs else "")
         wanted = f"query {_some(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
+        if row.text.startswith(OFFERED) and not row.versions:
+            wanted = f"read {source_of(row.asset) or row.asset} for pooled queries"
         realm = f" in {row.realm}" if row.realm != PRODUCTION else ""
         declined = "Declined by" if row.outcome == "declined" else "Declined earlier by"
         # Only the record of a version shows that its step kept to the permit.

@@ -13,8 +13,10 @@ from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
 from comity.node.audit.matters import READ_MAX
 from comity.node.audit.past import Past
 from comity.node.audit.sheets import MARK, line_of
+from comity.node.messages.pooled import PADDED
 from comity.node.store.history import History, Stored
 from comity.protocol.execution import Actuation, Intent
+from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.spelling import assets_as_written
 
 LINES: Final = "usage.jsonl"
@@ -32,6 +34,7 @@ class Line(msgspec.Struct, kw_only=True):
     """The versions of one asset that were made under one credential.
 
     Attributes:
+        rows, size: None for answers and pooled figures, whose records state neither.
         records: for each version, the ids of its actuation and of its intent.
     """
 
@@ -40,8 +43,8 @@ class Line(msgspec.Struct, kw_only=True):
     holder: str
     asset: str
     materializations: int = 0
-    rows: int = 0
-    size: int = 0
+    rows: int | None = 0
+    size: int | None = 0
     records: list[tuple[str, str]] = []
 
     def key(self) -> tuple[str, str, str]:
@@ -49,11 +52,14 @@ class Line(msgspec.Struct, kw_only=True):
 
     def add(self, made: Stored) -> None:
         self.materializations += 1
-        self.rows += made.body.metering.rows
-        self.size += made.body.metering.bytes
+        if made.body.content.media_type in PADDED and is_for_questions(made.body.asset):
+            self.rows = self.size = None
+        else:
+            self.rows = (self.rows or 0) + made.body.metering.rows
+            self.size = (self.size or 0) + made.body.metering.bytes
         self.records.append((made.id.hex(), made.body.intent.hex()))
 
-    def figures(self) -> dict[str, str | int]:
+    def figures(self) -> dict[str, str | int | None]:
         return {name: getattr(self, name) for name in self.__struct_fields__[:-1]}
 
 

@@ -23,6 +23,7 @@ from comity.node.formats.facts import (
     name_of,
     versions_in,
 )
+from comity.node.messages.pooled import PADDED
 from comity.protocol.bundle import Bundle
 from comity.protocol.envelope import Signature, pre_authentication_encoding
 from comity.protocol.execution import Actuation
@@ -61,6 +62,8 @@ def _why_left_out(version: Version, member: str) -> str:
         return "it was adopted, so its origin is not known"
     if content.bound_by == "nothing":
         return "its record has no digest of its content"
+    if content.media_type in PADDED:
+        return "it holds the figures of a question, which `comity pool --proof` proves"
     if not file_digest(content):
         return "its digest is of a table, a value or a folder, and is not the SHA-256 of a file"
     return ""

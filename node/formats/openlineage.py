@@ -25,6 +25,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
 from comity.protocol.extracts import source_of
 from comity.protocol.identifiers import PRODUCTION, sha256
+from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.toml_values import date_of
 
 PRODUCER: Final = f"{URN}producer:{__version__}"
@@ -192,6 +193,8 @@ class RunEvents:
         The place of a first version is known when it is written. An earlier name would be a second dataset.
         """
         group = run.group
+        if group.media_type == EXTRACT_TYPE:
+            return []
         item = group.items[group.index_of(run.about.get("partition", "")) or 0]
         place = self.place(realm, group.asset, item.partition)
         was_made = item.generation > 1 and not source_of(group.asset)

@@ -9,28 +9,45 @@ from typing import Final
 from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
+from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
 from comity.protocol.execution import Actuation
+from comity.protocol.pooling.records import is_answer, is_for_questions
 from comity.protocol.spelling import with_article
 
-UNTIL_COPIED: Final = (
+_UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
     " the sensor run, and that no other coalition holds it back. Without Dagster, call Files.copy_approved"
 )
 OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 
 
+def until_copied(asset: str) -> str:
+    return UNTIL_COLLECTED if is_answer(asset) else _UNTIL_COPIED
+
+
+def making_again(asset: str, state: str) -> str:
+    """The advice for a version that is `declined` or `outdated`."""
+    if not is_for_questions(asset):
+        return "Make the asset again"
+    if is_answer(asset) and state == "declined":
+        return "The decline stands for this question"
+    return asking_again(asset)
+
+
 def copy_ended(made: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = ", and have the new version approved" * is_result
-    said = f"{_version(made)} is not copied: {reason}. Make the asset again{approved}"
+    approved = ", and have the new version approved" * (is_result and not is_answer(made.asset))
+    said = f"{_version(made)} is not copied: {reason}. {making_again(made.asset, state)}{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return TermForm(code, {"asset": made.asset, "member": member}, message=said)
 
 
-def copy_due(*, is_result: bool) -> TermForm:
+def copy_due(asset: str, *, is_result: bool) -> TermForm:
     """Why a copy that is cleared is not made yet."""
+    if is_answer(asset):
+        return TermForm("copy_due", message=UNTIL_COLLECTED)
     if is_result:
-        return TermForm("copy_due", message=f"this version is approved; {UNTIL_COPIED}")
+        return TermForm("copy_due", message=f"this version is approved; {_UNTIL_COPIED}")
     return TermForm(
         "copy_due", message="nothing holds it back any more: the next run that reads or writes it copies it"
     )

@@ -278,7 +278,10 @@ class Notifier:
         row = news.row
         page = self.page()
         version = row.get("version")
-        if version is not None:
+        if isinstance(version, str):
+            # A result that waits has only its id here.
+            shown, version = f"result/{version}", None
+        elif version is not None:
             shown = f"why/{version['actuation']}"
         else:
             shown = f"intent/{row['intent']}" if row["intent"] else f"why/{quote(row['run'], safe='')}"

@@ -44,8 +44,10 @@ from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
 from comity.node.page.logins import Logins
 from comity.node.page.overview import Overview
+from comity.node.page.questions import question_routes
 from comity.node.page.results import result_routes
 from comity.node.page.sessions import Session, Sessions
+from comity.node.pooling.site import Site
 from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
 from comity.node.views import node_state as views
@@ -108,6 +110,7 @@ class Shown:
     listens: Callable[[], tuple[str, ...]]
     seen: Callable[[], Mapping[str, Seen]]
     runners: Runners
+    site: Site
     days: DecisionDays = field(default_factory=DecisionDays)
 
 
@@ -199,6 +202,7 @@ class Page:
                 _shown(shown),
                 people,
                 results,
+                question_routes(shown.service, shown.site, partial(_require_here, shown.service)),
                 files,
             )
             self._applications[named] = application([each for group in groups for each in group.listed])

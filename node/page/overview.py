@@ -33,6 +33,7 @@ from comity.node.views.wrong_versions import own_wrong
 from comity.protocol.column_classes import PLAIN
 from comity.protocol.execution import Actuation
 from comity.protocol.extracts import source_of
+from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.spelling import column_as_written
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import is_decision
@@ -104,7 +105,8 @@ def _add_assets(core: Core, rows: dict[str, Any]) -> Generator[None, None, None]
     domains = [filed_as(each, usual_realm(core)) for each in (own.namespaces if own else ())]
     every = (heads for domain in domains for heads in heads_by_asset(core.store, domain, core.coalition))
     for number, heads in enumerate(every):
-        stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
+        listed = (head for head in reversed(heads) if not is_for_questions(head.asset))
+        stands = next(filter(None, (standing(core.holdings, head) for head in listed)), None)
         for record in core.store.get([stands.actuation] if stands else ()):
             made, state = filed_of(record, 0).read(Actuation), record.header.governance
             if governance is None or made is None or state is None or source_of(made.asset):

@@ -27,7 +27,9 @@ def result_routes(
         await require_here(id_of(version).hex())
         said = await service.call(result_for_key, service.core, version, key)
         role = request.scope["state"]["session"].role
-        return json_answer(said | {"role": role, "setup": "" if runners.has_data else SETUP})
+        return json_answer(
+            said | {"role": role, "setup": "" if runners.has_data or said["is_answer"] else SETUP}
+        )
 
     @router.post("/looks")
     async def looks(form: LookForm, request: Request) -> Response:

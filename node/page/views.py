@@ -6,6 +6,7 @@ import base64
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final, TypeAlias, cast
 
+from comity.attestation.machines.pooling import tables_in_force
 from comity.attestation.machines.releasing import classes_for_version
 from comity.node.client.coalition_choice import label
 from comity.node.client.problems import Refused
@@ -67,7 +68,7 @@ def waiting(core: Core, public: str) -> Json:
         rows += [row | where for row in _for_person(each, waiting_list.shortened(each, found), public)]
     proposed = [each for each in proposals(core) if each["state"] in ("signing", "ballot")]
     told = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
-    return told | _wrong(core) | _here(core)
+    return told | _wrong(core) | _here(core) | {"has_tables": bool(tables_in_force(core.holdings))}
 
 
 def _work(row: Json) -> str:

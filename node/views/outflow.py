@@ -18,6 +18,8 @@ from comity.node.views.uses import in_portions, may_have_run
 from comity.protocol.execution import Actuation, Intent, Observation, Start
 from comity.protocol.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import is_answer
 
 PORTION: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""
@@ -27,7 +29,7 @@ class Exit(NamedTuple):
     """One way on which an asset has left. `to` is a member or an agent; empty for an external effect."""
 
     asset: str
-    how: Literal["copy", "use", "agent", "effect"]
+    how: Literal["copy", "answer", "use", "agent", "effect"]
     to: str
 
 
@@ -70,7 +72,7 @@ class Outflow:
             said, header = row.read(Observation), row.read_header()
             if is_own and said and header and (said.claim, header.outcome) == (RELEASED_TO, "observed"):
                 to = str(said.parameters.get(MEMBER, ""))
-                found = {(Exit(_own_asset(core, each), "copy", to), "") for each in header.subject}
+                found = {(_copy(_own_asset(core, each), to), "") for each in header.subject}
         elif (asked := row.read(Intent)) is not None and is_own:
             found = set(_own_exits(asked))
         elif asked is not None:
@@ -79,15 +81,23 @@ class Outflow:
                     assets[version] = _own_asset(core, version)
                     if len(assets) % PORTION == 0:
                         yield
-                found.add((Exit(assets[version], "use", row.member), ""))
+                if not is_answer(assets[version]):
+                    found.add((Exit(assets[version], "use", row.member), ""))
         for way, output in found:
             if way.asset:
                 self._signs[way].append((row.at, row.place, output))
 
 
+def _copy(asset: str, to: str) -> Exit:
+    """All answers about a table are one exit, under the table's name."""
+    return Exit(asset.split("/")[2], "answer", to) if is_answer(asset) else Exit(asset, "copy", to)
+
+
 def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:
     """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
     for group in asked.classes:
+        if group.media_type == EXTRACT_TYPE:
+            continue
         if source := source_of(group.asset):
             yield Exit(source, "agent", asked.requester), group.asset
         if group.external_effect:

@@ -51,6 +51,7 @@ from comity.protocol.governance import Policy, Taxonomy
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Outcome
+from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.spelling import column_as_written, with_article
 from comity.protocol.verified import VerifiedRecord, is_decision
 
@@ -274,6 +275,8 @@ def outdated_assets(core: Core, governance: Governance) -> list[OutdatedAsset]:
     for domain in own.namespaces if own is not None else ():
         below = filed_as(domain, usual_realm(core))
         for slots in heads_by_asset(core.store, below, core.coalition):
+            if is_for_questions(slots[0].asset):
+                continue
             seen = (*slots[:: -(-len(slots) // PARTITIONS_SEEN)], slots[-1])
             outdated = filter(None, (_outdated(core, governance, head) for head in seen))
             found += islice(outdated, 1)

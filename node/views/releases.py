@@ -26,6 +26,7 @@ from comity.node.facts.results import approvals_of, is_copied, merged, own_slots
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_due, copy_lacks
+from comity.node.messages.pooled import PADDED
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.node_state import intent_row
@@ -122,7 +123,7 @@ def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRe
         unmet = list(unmet_by(request))
         causes[has_copy] += copy_causes(request, unmet, has_copy=has_copy)
         if not unmet and not has_copy:
-            causes[has_copy].append(copy_due(is_result=bool(request.results)))
+            causes[has_copy].append(copy_due(asset, is_result=bool(request.results)))
     states = {
         False: "is written, and some or all partners get no copy of it",
         True: "was copied, and some or all partners get no further copy or key of it",
@@ -200,6 +201,8 @@ def _results(core: Core) -> Iterator[ReleaseEntry]:
             "reason": each.reason
             or ("" if each.lacks else "; ".join(cause.message for cause in each.causes)),
         }
+        if made.body.content.media_type in PADDED:
+            del row["rows"]
         is_agreed = not each.reason and not each.lacks
         for approval in approvals_of(core, made, each.to) if is_agreed else ():
             who = [getattr(credential_of(core, approval), "subject", approval.member)]

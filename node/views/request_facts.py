@@ -24,6 +24,7 @@ from comity.node.core.crossed import together
 from comity.node.facts.standings import governance_of, is_open, newest_decision, own_vote
 from comity.node.messages.terms import obligation_form
 from comity.node.views import request_words as words
+from comity.node.views.question_facts import question_facts
 from comity.node.views.request_changes import changes, code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_read, data_written, described
 from comity.node.views.vote_workings import case_behind, missing_behind
@@ -32,6 +33,7 @@ from comity.protocol.extracts import source_of
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
 from comity.protocol.outcome import Mode
+from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
@@ -74,11 +76,12 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
     realm = intent.header.realm
     preview = f" It is the preview {words.name(realm.removeprefix(_PREVIEW))}, which production never uses."
     facts = {
+        **question_facts(core, intent),
         "Who asks": [_requester(core, intent)],
         "Purpose": [words.name(intent.body.purpose) + f".{preview}" * realm.startswith(_PREVIEW)],
         "Data read": [*described(read, "Your node has no record of its columns.")]
         or ["The request names no data."],
-        "Data written": [_EXTRACTS] * all(source_of(group.asset) for group in intent.body.classes)
+        "Data written": _extract_lines(intent.body)
         + [line for some in written.values() for line in described(some, unknown)],
         "Withheld or replaced": words.by_asset(limits)
         + [f"The rules of the coalition {beside} may withhold more."] * bool(beside),
@@ -90,6 +93,12 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
         "Since the last approval": changes(core, governance, intent, read),
     }
     return [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()]
+
+
+def _extract_lines(intent: Intent) -> list[str]:
+    if offered := words.assets(group.asset for group in intent.classes if group.media_type == EXTRACT_TYPE):
+        return [f"The request is to read the offered table {offered} for questions, and not to change it."]
+    return [_EXTRACTS] * all(source_of(group.asset) for group in intent.classes)
 
 
 def _requester(core: Core, intent: VerifiedRecord[Intent]) -> str:

@@ -19,13 +19,16 @@ from comity.node.facts.looks import classes_to_look
 from comity.node.facts.results import Made
 from comity.node.facts.targets import target_of
 from comity.node.facts.versions import held_version, with_twins
+from comity.node.messages.pooled import PADDED
 from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.views import request_words as words
+from comity.node.views.question_facts import question_facts
 from comity.node.views.request_changes import code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Intent
+from comity.protocol.pooling.records import is_answer
 
 
 def result_details(core: Core, name: str) -> ResultDetails:
@@ -42,9 +45,12 @@ def result_details(core: Core, name: str) -> ResultDetails:
     own = [data_of(governance, body.asset, state, body.content.columns)] if state else []
     read = data_read(core, governance, intent) if intent else []
     unknown = "No record names the columns."
+    content = PADDED.get(body.content.media_type, f"{rows}{body.content.size:,} bytes")
+    question = question_facts(core, intent) if intent else {}
     facts = {
+        **question,
         "Result": [
-            f"Version {body.generation} of {words.assets([body.asset])}{part}: {rows}{body.content.size:,} bytes.",
+            f"Version {body.generation} of {words.assets([body.asset])}{part}: {content}.",
             *_newer(core, made),
             *_guessable(core, made),
         ],
@@ -56,6 +62,11 @@ def result_details(core: Core, name: str) -> ResultDetails:
         "Data read": [*described(read, unknown)],
         "Code": code_lines(core, intent) if intent else [],
     }
+    if question:
+        # The site's rules apply to the extract, and the only code is the question.
+        del facts["Withheld or replaced"], facts["Code"]
+    if is_answer(body.asset):
+        facts["Data read"].insert(0, "The table that your site offers.")
     return {
         "version": made.id.hex(),
         "digest": body.content.digest.hex(),
@@ -152,4 +163,10 @@ def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:
         if (classes := classes_to_look(core, made, each))
     ]
     record = base64.b64encode(made.record.encoded()).decode()
-    return {**said, "record": record, "copies": copies, "credentials": credentials}
+    return {
+        **said,
+        "record": record,
+        "copies": copies,
+        "credentials": credentials,
+        "is_answer": is_answer(made.body.asset),
+    }

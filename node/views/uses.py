@@ -32,6 +32,8 @@ from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
 from comity.protocol.governance import Credential
 from comity.protocol.limits import INT_MAX
+from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import is_answer
 from comity.protocol.sealing import keys_subject
 from comity.protocol.toml_values import date_of
 
@@ -102,7 +104,7 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
             yield
         if found:
             return _Named(asset, partition, frozenset(found))
-    elif _readers(core, asset, Period()) or core.store.observations(asset):
+    elif _readers(core, asset, Period()) or core.store.observations(asset) or _is_offered_file(core, asset):
         return _Named(asset)
     target = target_of(core, name)
     record = core.holdings.get(target)
@@ -111,6 +113,13 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
         missing = f"this node holds no record with the id {target.hex()}"
         raise not_found(target, kind, "an asset or a version", missing, "")
     return _Named(record.body.asset, record.body.partition, frozenset({target}))
+
+
+def _is_offered_file(core: Core, asset: str) -> bool:
+    """Whether the newest request for an asset was to read a file that is offered under its name."""
+    newest = core.holdings.get_all(core.store.asking(core.coalition, asset=asset, limit=1), Intent)
+    groups = (group for intent in newest for group in intent.body.classes)
+    return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
 
 def _versions(core: Core, asset: str) -> Iterator[list[Filed]]:
@@ -304,6 +313,8 @@ class _Found:
         self, row: Filed, intent: bytes, authority: bytes, purpose: str, asset: str, without_result: int = 0
     ) -> None:
         who, kind = self._person(authority)
+        if is_answer(asset):
+            asset = f"{asset.rpartition('/')[0]}/*"
         # A person may have had several credentials.
         use = self.rows.get(key := (row.member, who, purpose, asset))
         if use is None:
@@ -587,6 +598,8 @@ def _unrecorded(core: Core, asset: str, period: Period) -> Iterator[str]:
     name, observed, governance = named_here(core, asset), core.observed(), core.holdings.governance()
     readers = [named_here(core, each) for each in _readers(core, asset, period)]
     until = max((row.updated for row in core.store.observations("")), default=0)
+    if _is_offered_file(core, asset):
+        yield f"Answers from the file that is offered as {name} are left out. At the site, `comity offer` lists them."
     if readers:
         yield f"Steps in audit mode read {name} and wrote {first_of(readers)}. No record says who ran them."
     elif observed.covers(asset):

@@ -29,6 +29,7 @@ from comity.node.views.releases import copies_waiting, waiting_results
 from comity.protocol.execution import Actuation, Attestation, Intent
 from comity.protocol.governance import Credential
 from comity.protocol.outcome import Mode, Need, union
+from comity.protocol.pooling.records import is_answer
 from comity.protocol.reviews import CODE_REVIEW
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
@@ -140,6 +141,9 @@ def _results(core: Core) -> Iterator[WaitingSummary]:
                 whom = "every member" if to == EVERYBODY else to
                 said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
+                if is_answer(asset):
+                    said = f"the answer to a question of {whom} needs an approval in the role {name}{more}"
+                    about["question"] = asked.body.code.digest.hex()
                 term = TermForm("copy_not_approved", dict(about), message=said)
                 needs.append(
                     {

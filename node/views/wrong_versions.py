@@ -5,6 +5,7 @@ These are functions of the core. `comity.node.core.aftermath` has what the node 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
@@ -19,9 +20,12 @@ from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
 from comity.node.core.reach import OUT
 from comity.node.facts.fair_shares import newest_of_each
+from comity.node.messages.pooled import asking_again
 from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
 from comity.node.views.version_reports import said_of
 from comity.protocol.execution import Actuation, Intent, Observation, Verification
+from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 from comity.protocol.ways import APART
 
@@ -46,7 +50,8 @@ class WrongVersion:
     """An own version that was found wrong.
 
     Attributes:
-        newest: whether there is no newer version of the same partition.
+        newest: whether there is no newer version of the same partition. False for the versions of a question,
+            which nobody has to replace.
     """
 
     actuation: bytes
@@ -65,10 +70,12 @@ def own_wrong(core: Core) -> list[WrongVersion]:
             found[version] = WrongVersion(version, state, _is_newest(core, said, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
     old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
-    for mark in (*newest_of_each(marks, LOOKED_AT_MAX), *newest_of_each(old, LOOKED_AT_MAX)):
+    for mark in (*_looked_at(core, marks), *_looked_at(core, old)):
         for version in mark.header.subject:
             made = core.holdings.get(version, Actuation) if version not in found else None
             if made is None or made.member != member:
+                continue
+            if is_answer(made.body.asset):
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
             weighed = against(core.holdings, made, core.clock.now())
@@ -78,6 +85,15 @@ def own_wrong(core: Core) -> list[WrongVersion]:
     return list(found.values())
 
 
+def _looked_at(core: Core, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
+    """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
+    if len(reports) > LOOKED_AT_MAX:
+        assets = heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
+        answers = {head.actuation for heads in assets for head in heads}
+        reports = [report for report in reports if not answers.issuperset(report.header.subject)]
+    return newest_of_each(reports, LOOKED_AT_MAX)
+
+
 def _is_newest(core: Core, said: VerifiedRecord[Actuation], version: bytes) -> bool:
     """Whether a version is the newest of its partition. `said` is a record with the body of the version.
 
@@ -85,6 +101,8 @@ def _is_newest(core: Core, said: VerifiedRecord[Actuation], version: bytes) -> b
     versions.
     """
     body, realm = said.body, said.header.realm
+    if is_for_questions(body.asset):
+        return False
     names = {filed_as(body.asset, realm), *({body.asset} if realm in APART else ())}
     heads = [h for name in names for h in core.store.heads(name, body.partition, coalition=core.coalition)]
     newest = max(heads, key=lambda head: head.generation, default=None)
@@ -217,6 +235,8 @@ def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> s
 def _deed(core: Core, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool) -> str:
     if stands is not None and stands["generation"] > made.body.generation:
         return "A newer version replaces it. Nothing is left to do."
+    if is_for_questions(made.body.asset):
+        return f"{asking_again(made.body.asset)}."
     if made.member != core.identity.member:
         return f"Wait until {made.member} has materialized it again. Then run the steps that read it here."
     if is_old:

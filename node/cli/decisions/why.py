@@ -27,6 +27,8 @@ from comity.node.cli.decisions.why_verdicts import (
     failures_of,
     intents_meant,
     is_of_copy,
+    is_offered,
+    is_served,
     listed_in,
     of_asset,
     verdict_on_asset,
@@ -258,6 +260,7 @@ def _say_why(
 
 def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[str]) -> None:
     from comity.node.messages.catalogue import page_for
+    from comity.protocol.pooling.records import is_answer
 
     for refusal in refusals:
         if is_of_copy(refusal):
@@ -266,7 +269,8 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
             printed.append(refusal["message"])
         out.print(f"{_said_by_bridge(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
         out.print(f"  {visible(refusal['message'])}")
-        for code in refusal["codes"]:
+        # The message about an answer has its own advice. That of the codes is for assets.
+        for code in () if is_answer(refusal["message"].partition(" ")[0]) else refusal["codes"]:
             page = page_for(code, *_OF_DISCARDS)
             if page is not None:
                 out.print(f"    Who can fix it: {page.who}. {page.how}")
@@ -380,6 +384,8 @@ def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
 def _classed_by_inputs(found: Reasons) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
     for asked in found["intents"]:
+        if is_offered(asked["intent"], found["name"]):
+            return "No policy names it. It is judged because it is offered for pooled queries."
         for each in asked["intent"]["inputs"].values():
             if classes := ", ".join(each.get("data_classes", ())):
                 return f"No policy names it. It is classed {classes} because its input {each.get('asset', '')} is."
@@ -492,7 +498,8 @@ def came_of(each: ReasonIntent, now: int) -> str:
         if rows:
             part = " in part" if kind == "actuation" and _is_unfinished(each) else ""
             run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
-            gone = "; the staged result was discarded" if each["work"][-1]["discarded"] else ""
+            last = each["work"][-1]
+            gone = "; the staged result was discarded" if last["discarded"] and not is_served(last) else ""
             if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
                 gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
             return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
@@ -571,6 +578,8 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
             continue
         if row["kind"] == "start":
             out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
+        elif is_served(row):
+            out.print(f"  read for queries, and not stored: {row['asset']}{at}, {when(row['at'])}")
         else:
             state, record = version_state(str(row["state"])), f", {short(row['record'])}" if full else ""
             out.print(f"  {state}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")

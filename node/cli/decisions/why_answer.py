@@ -47,6 +47,8 @@ _SENTENCES: Final = {
     State.UNKNOWN: "{} is governed, but this node knows no request for it and no write",
 }
 _UNWRITTEN: Final = {
+    State.SERVED: "and was read for queries, which stores no version",
+    State.OFFERED: "only to be read for questions",
     State.BEGUN: "and its step has started, but no write is recorded",
     State.LAPSED: "but the permit has expired and no write is recorded",
     State.PERMITTED: "but no write is recorded yet",
@@ -92,6 +94,9 @@ def _of_steps(answers: Sequence[Reasons]) -> str:
             return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
     if not verdicts:
         return f"{run} has no intent that this node knows."
+    verdicts = [
+        verdict for verdict in verdicts if verdict.state not in (State.SERVED, State.OFFERED)
+    ] or verdicts
     worst = min(verdicts, key=lambda each: (each.state, not each.effects))
     if len(verdicts) == 1 or any(each["intents_more"] for each in answers):
         return f"{run}: {_of_asset(worst)}" if run else _of_asset(worst)
@@ -101,12 +106,16 @@ def _of_steps(answers: Sequence[Reasons]) -> str:
 
 
 def _of_asset(verdict: Verdict) -> str:
+    from comity.protocol.pooling.records import is_answer
+
     name, limits = verdict.label, _limits(verdict.effects)
     reasons = [reason for each in verdict.effects for reason in each.reasons]
     if verdict.state in _SENTENCES:
         said = _because(_SENTENCES[verdict.state].format(name), verdict.reasons)
     elif verdict.state in _UNWRITTEN:
         said = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
+    elif not limits and is_answer(verdict.asset):
+        said = f"{name} was written as the answer to a question."
     elif not limits:
         said = f"{name} was written, and no rule restricted it."
     elif verdict.is_checked:

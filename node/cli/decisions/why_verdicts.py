@@ -17,7 +17,13 @@ from comity.protocol.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDO
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails, PermittedPart, Term, VoteCause
     from comity.node.client.forms import ModeForm
-    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
+    from comity.node.client.reason_answers import (
+        BridgeRefusal,
+        ReasonIntent,
+        Reasons,
+        WorkRecord,
+        WrittenVersion,
+    )
 
 DROPPED: Final = "dropped"
 _REPLACED: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
@@ -46,6 +52,8 @@ class State(IntEnum):
     BEGUN = auto()
     TAINTED = auto()
     WRITTEN = auto()
+    SERVED = auto()
+    OFFERED = auto()
     RECORDED = auto()
     AUDITED = auto()
     UNKNOWN = auto()
@@ -134,6 +142,8 @@ def verdicts_of(found: Reasons) -> Iterator[Verdict]:
 
 def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
     """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
+    from comity.protocol.pooling.records import is_answer
+
     asset, wrong = found["name"], found["wrong"]
     label = slot_of(asset, found["partition"] or "")
     if found["observed"]:
@@ -163,9 +173,8 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(found["refused"]):
         has_copy = all(refusal.get("has_copy") for refusal in found["refused"] if refusal not in failures)
-        notes.append(
-            "Partners get no further copy or key." if has_copy else "A copy for partners was withheld."
-        )
+        uncopied = "The answer has not left." if is_answer(asset) else "A copy for partners was withheld."
+        notes.append("Partners get no further copy or key." if has_copy else uncopied)
     return replace(verdict, notes=tuple(notes))
 
 
@@ -247,9 +256,24 @@ def is_of_copy(said: BridgeRefusal) -> bool:
     return any(code.startswith("copy_") for code in said["codes"])
 
 
+def is_offered(asked: IntentDetails, asset: str) -> bool:
+    """Return whether an output of an intent is the extract of an offered table."""
+    from comity.protocol.pooling.figures import EXTRACT_TYPE
+
+    return any(
+        (group["asset"], group.get("media_type")) == (asset, EXTRACT_TYPE)
+        for group in asked["body"]["classes"]
+    )
+
+
+def is_served(row: WorkRecord) -> bool:
+    """Return whether a record is that of an extract for queries. It is discarded, and has not failed."""
+    return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
+
+
 def failures_of(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
     """Return why the newest work for an intent failed, if that is known."""
-    if each["work"] and each["work"][-1]["discarded"]:
+    if each["work"] and each["work"][-1]["discarded"] and not is_served(each["work"][-1]):
         return [f"its result was discarded, because of {term(one)}" for one in each["work"][-1]["discarded"]]
     runs = {each["intent"]["run"], *(row["run"] for row in each["work"])}
     last = max((row["at"] for row in each["work"]), default=each["intent"]["at"])
@@ -312,8 +336,12 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
     )
     if version is not None:
         return _written(verdict, version)
+    if any(map(is_served, each["work"])):
+        return replace(verdict, state=State.SERVED)
     if failures := failures_of(each, found["refused"]):
         return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
+    if is_offered(asked, asset) and not cannot_begin(asked):
+        return replace(verdict, state=State.OFFERED)
     if cannot_begin(asked) or each["work"]:
         return replace(verdict, state=State.BARRED if cannot_begin(asked) else State.BEGUN)
     return replace(verdict, state=State.LAPSED if found["now"] >= decided["expires"] else State.PERMITTED)

@@ -158,11 +158,14 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.client.earlier_values import OLDER_ROWS
     from comity.node.client.engine_types import not_allowed
+    from comity.node.messages.pooled import PADDED
 
     state = each.get("governance", {})
     sizes = [counted(count, noun) for count, noun in ((each["rows"], "row"), (each["size"], "byte")) if count]
     # The size of a table in an engine is that of its list of hashes.
     sizes = [counted(each["rows"], "row")] if "enforcement" in each else sizes
+    if kind := PADDED.get(each["media_type"]):
+        sizes = [f"{kind} (rows and size are not recorded)"]
     content = ", ".join([*sizes, f"digest {short(each['digest'])}"]) if sizes else "without content"
     verb = "adopted" if each.get("adopted") else "written"
     out.print(

@@ -72,7 +72,14 @@ def usage(
 
     def say(console: Console) -> None:
         cells = (
-            (e.member, e.holder, short(e.credential), e.asset, e.materializations, e.rows, e.size)
+            (
+                e.member,
+                e.holder,
+                short(e.credential),
+                e.asset,
+                e.materializations,
+                *("-" if count is None else count for count in (e.rows, e.size)),
+            )
             for e in lines
         )
         heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")

@@ -250,7 +250,7 @@ def _deliver_each(
 ) -> None:
     """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
     from comity.node.client import ReleaseForm
-    from comity.node.messages.copy_causes import UNTIL_COPIED
+    from comity.node.messages.copy_causes import until_copied
 
     if not credential:
         raise ConfigError("a person answers for a version, not the organization: give --key and --credential")
@@ -268,7 +268,9 @@ def _deliver_each(
     lines = [
         f"{did} {in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{did} {len(ids):,} copies."
     ]
-    lines += [f"  still missing: {each}" for each in missing] or [f"  {UNTIL_COPIED}"] * (did == "Approved")
+    lines += [f"  still missing: {each}" for each in missing] or [f"  {until_copied(rows[0]['asset'])}"] * (
+        did == "Approved"
+    )
     value = done[0] | {"asset": rows[0]["asset"], "to": rows[0]["to"], "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
     show_lines(

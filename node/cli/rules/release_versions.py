@@ -63,7 +63,9 @@ def confirm(at: Signer, rows: Sequence[ReleaseEntry], question: str, *, yes: boo
     """
     if not at.as_json:
         out = Console()
-        cells = [(in_words(row), minute(row["at"]), row.get("rows"), row["to"]) for row in rows[:SHOWN_MAX]]
+        cells = [
+            (in_words(row), minute(row["at"]), row.get("rows", "-"), row["to"]) for row in rows[:SHOWN_MAX]
+        ]
         table(out, ("VERSION", "MADE", "ROWS", "TO"), cells, "")
         out.print(*[f"and {len(rows) - SHOWN_MAX:,} more"] * (len(rows) > SHOWN_MAX))
     if not yes and not at.can_ask:
@@ -80,9 +82,9 @@ def in_words(row: ReleaseEntry) -> str:
 
 def what_next(row: ReleaseEntry) -> str:
     """Why a version is not copied although it waits for nobody, and what to do."""
-    from comity.node.messages.copy_causes import UNTIL_COPIED
+    from comity.node.messages.copy_causes import making_again, until_copied
 
     reason = row.get("reason")
     if row["state"] == "waiting":
         return reason or ""
-    return f"{reason}. Make the asset again" if reason else UNTIL_COPIED
+    return f"{reason}. {making_again(row['asset'], row['state'])}" if reason else until_copied(row["asset"])

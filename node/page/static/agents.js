@@ -11,7 +11,7 @@ const COLUMNS_MAX = 12; // the details of a request name all
 const placeOf = (agent, before = "") => `#/agents/${encodeURIComponent(`${agent} ${before}`.trim())}`;
 
 /** SQL as text, with its lines. Characters that cannot be seen are shown as escapes. */
-const sql = (text, attributes = {}) =>
+export const sql = (text, attributes = {}) =>
   el("pre", { class: "sql", ...attributes }, document.createTextNode(String(text).replaceAll("\t", "    ").split(/\r?\n/).map(visible).join("\n")));
 
 /** Whether a text has the digest that the signed intent names as its code. */

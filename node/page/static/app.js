@@ -9,6 +9,7 @@ import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
 import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
 import { overview } from "./overview.js";
+import { questions } from "./questions.js";
 import { result } from "./result.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
@@ -76,6 +77,7 @@ async function load({ view, rest }) {
   if (view === "overview") return overview(key);
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
+  if (view === "questions") return questions(rest, state, again);
   if (view === "agents") return agents(rest);
   if (view === "connected") return people();
   if (view === "why") return why(rest, state, (name) => { location.hash = `#/why/${encodeURIComponent(name)}`; });

@@ -135,6 +135,24 @@ export function table(key, label, heads, rows, { stacks = false } = {}) {
   return el("div", region, el("table", {}, el("thead", {}, head), el("tbody", {}, body)));
 }
 
+// Each character by itself: a cell is never the name of an asset.
+export const cell = (text) => (text === null ? el("em", { class: "quiet" }, "NULL") : el("bdi", { class: "cell" }, new Text([...text].map(visible).join(""))));
+
+const PAGE_ROWS = 200;
+
+/** A table that draws `cells(row)` for some rows at a time, from the row `place.first` on. */
+export function pagedTable(key, label, heads, rows, cells, place, again) {
+  const { first } = place;
+  const end = Math.min(rows.length, first + PAGE_ROWS);
+  const turn = (name, to) => el("button", { id: `${key}-${name}`, on: { click: () => { place.first = to; again(`${key}-rows`); } } }, `${name} rows`);
+  const count = el("strong", { id: `${key}-rows`, tabindex: "-1" }, `Rows ${(first + 1).toLocaleString()} to ${end.toLocaleString()} of ${rows.length.toLocaleString()}`);
+  return [
+    rows.length > PAGE_ROWS && el("p", { class: "actions" }, count, end < rows.length && turn("Next", end), first > 0 && turn("Previous", first - PAGE_ROWS)),
+    table(key, label, heads, rows.slice(first, end).map(cells)),
+    end < rows.length && el("p", {}, `Rows that follow: ${(rows.length - end).toLocaleString()}.`),
+  ];
+}
+
 /** What only some readers need: closed at first. */
 export function folded(key, title, ...children) {
   return el("details", { id: `more-${key}`, class: "more" }, el("summary", { id: `more-${key}-summary` }, title), ...children);

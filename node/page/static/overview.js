@@ -12,6 +12,7 @@ const OPEN_MAX = 8; // rows of a table before the folded ones
 const NAMED_MAX = 8;
 const HOW = {
   copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
+  answer: (to) => [to, "got answers to its questions"],
   use: (to) => [to, "asked for a step that may have read it"],
   agent: (to) => [subject(to, "agent"), "had it opened for queries"],
   effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
@@ -34,7 +35,7 @@ export async function overview(key) {
       section(
         "left",
         `Left the organization in the last ${said.days} days`,
-        rows("left", "Data that left", ["Data set", "To whom", "How", "Last"], said.left.map((each) => [link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data that left."),
+        rows("left", "Data that left", ["Data set", "To whom", "How", "Last"], said.left.map((each) => [each.how === "answer" ? name(each.asset) : link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data that left."),
         el("p", { class: "quiet" }, "Comity cannot see direct access to your stores, steps without rules or in audit mode, or uses by partners whose records never reach your node."),
       ),
       section(

@@ -2,7 +2,7 @@
 // signed record of the version. The rows stay in the memory of this view.
 
 import { drafts, signingTime, why } from "./approve.js";
-import { codeName, el, list, table, time, visible } from "./dom.js";
+import { cell, codeName, el, list, pagedTable, time } from "./dom.js";
 import { labelled } from "./labelled.js";
 import { aboutVersion, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
 import { made, row, subject } from "./sentence.js";
@@ -42,7 +42,7 @@ export async function result(version, key, state, again) {
     content: [
       el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Result: ", made([{ asset: body.asset, items: 1, partitions: [body.partition] }], header.member)),
       labelled(said.facts),
-      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? [el("p", { class: "quiet narrow" }, "Scroll a wide table sideways to see all its columns."), state.parts.map(part)] : invitation(view, look)),
+      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? [el("p", { class: "quiet narrow" }, "Scroll a wide table sideways to see all its columns."), state.parts.map((content, number) => part(view, content, number))] : invitation(view, look)),
       outcome && el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, outcome),
       said.copies.map((copy, number) => answers(view, copy, number)),
       el("p", { class: "quiet" }, "Digest of the content, from the signed record: ", el("code", { class: "whole", id: "digest" }, hex(body.content.digest))),
@@ -58,19 +58,16 @@ function invitation({ said, shown, may }, look) {
   if (!may.length) return why(`Only a person of ${shown.header.member} who may approve this result sees its rows. The `, el("a", { href: "#/key" }, "key of this browser"), " has no such credential.");
   if (said.setup) return why(`Your node cannot show rows yet. For that, ${said.setup}.`);
   return [
-    el("p", {}, "You can see the columns, the first rows, the smallest groups, and the changes since the last approved version. Your node records that you looked."),
+    el("p", {}, said.is_answer ? "You can see all figures of this answer." : "You can see the columns, the first rows, the smallest groups, and the changes since the last approved version.", " Your node records that you looked."),
     el("p", { class: "actions" }, el("button", { id: "look", class: "primary", on: { click: look } }, "Show the rows")),
   ];
 }
 
-// Each character by itself: a cell is never the name of an asset.
-const cell = (text) => (text === null ? el("em", { class: "quiet" }, "NULL") : el("bdi", { class: "cell" }, new Text([...text].map(visible).join(""))));
-
-function part({ name, title, notes, columns, rows }, number) {
+function part({ state, again }, { name, title, notes, columns, rows }, number) {
   return [
     el("h2", { id: `part-${number}`, tabindex: "-1" }, title),
     notes.map((each) => el("p", {}, each)),
-    rows.length ? table(`table-${name}`, title, columns.map(cell), rows.map((each) => each.map(cell))) : null,
+    rows.length ? pagedTable(`table-${name}`, title, columns.map(cell), rows, (texts) => texts.map(cell), (state[`place-${name}`] ??= { first: 0 }), again) : null,
   ];
 }
 

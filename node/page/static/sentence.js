@@ -5,6 +5,7 @@ import { codeName, grouped } from "./dom.js";
 const KINDS = new Map([["agent", "The agent "], ["person", "The person "]]);
 const NAMED_MAX = 3;
 const PREVIEW = "preview/";
+const OF_QUESTION = /^([^/]+)\/_(answers|pooled)\/([^/]+)\/[0-9a-f]{16}-([0-9a-f]{16})$/;
 
 /** The asset that an extract is of; empty for any other asset. */
 export const sourceOf = (asset) => /^[^/]+\/_extracts\/(.+)$/s.exec(asset)?.[1] ?? "";
@@ -31,6 +32,8 @@ export function subject(id, kind = "") {
  */
 export function made(assets, member, realm = "production") {
   const named = [...grouped(assets, (each) => each.asset)].map(([asset, groups]) => {
+    const [, writer, kind, table, question] = OF_QUESTION.exec(asset) || [];
+    if (kind && writer === member) return [kind === "answers" ? "the answer to question " : "the pooled figures of question ", codeName(question), " (table ", codeName(table), ")"];
     const whole = sourceOf(asset) || asset;
     const name = whole.startsWith(`${member}/`) ? whole.slice(member.length + 1) : whole;
     const items = groups.reduce((sum, each) => sum + each.items, 0);

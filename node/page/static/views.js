@@ -135,6 +135,7 @@ const marks = (rows) => list(rows.map((each) => [badge("marked"), " ", each.mess
 
 function work(row, said, key) {
   const at = row.partition ? [" partition ", codeName(row.partition), row.last ? [" to ", codeName(row.last)] : null] : null;
+  if (row.discarded.some(({ code }) => code === "extract_served")) return ["read for queries, and not stored: ", codeName(row.asset), ", ", time(row.at)];
   const what = row.kind === "start" ? `started, attempt ${row.attempt}: ` : `${words(row.state).toLowerCase()}: `;
   const discarded = row.discarded.map((each, i) => term(each, said.codes, ["bridge", "cause", "node"], "discarded, because", `${key}-${i}`));
   return [what, codeName(row.asset), at, ", ", time(row.at), discarded, marks(row.marks), row.wrong ? wrong(row.wrong, key) : null];

@@ -8,10 +8,11 @@ import { because, rules, slots, stands, terms, versions, wrong } from "./words.j
 
 const isYours = (row) => row.may || row.signs || row.reviews;
 
-/** The node's list, with the rows that the reader can answer, and the count for the navigation. */
+/** The node's list, with the rows that the reader can answer, and the count for the navigation. It also keeps the link to the questions current. */
 export async function waitingFor(key) {
   const said = await get("/api/waiting", key ? { key: key.public } : {});
   const yours = said.rows.filter(isYours);
+  document.getElementById("to-questions").hidden = !said.has_tables;
   return { said, yours, count: yours.length ? `${yours.length} for you` : said.count };
 }
 

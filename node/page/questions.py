@@ -1,0 +1,78 @@
+"""The routes of the page for pooled queries: the questions, and their figures."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Annotated, Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+
+from comity.node.api.context import id_of, in_turns, json_answer
+from comity.node.api.operations import Operations
+from comity.node.clearance import request as clearance
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.copies import reason_of
+from comity.node.client.pool_forms import QuestionEntry
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.service import Service
+from comity.node.facts.versions import held_version
+from comity.node.pooling import showing
+from comity.node.pooling.site import Site
+from comity.protocol.execution import Actuation
+
+
+def question_routes(
+    service: Service, site: Site, require_here: Callable[[str], Awaitable[None]]
+) -> Operations:
+    router, core = Operations(prefix="/api"), service.core
+
+    async def entries(request: Request, limit: int, beginning: str = "") -> list[QuestionEntry]:
+        listed = await in_turns(
+            service, showing.question_entries(core, site.home, site.failures, limit, beginning)
+        )
+        # Withheld groups are values of the table, and a reason can quote some.
+        return [
+            replace(entry, withheld=[], reason=entry.reason if _is_operator(request) else "")
+            for entry in listed
+        ]
+
+    @router.get("/questions")
+    async def questions(request: Request, limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)]) -> Response:
+        listed = await entries(request, limit + 1)
+        return json_answer({"questions": listed[:limit], "older": len(listed) > limit})
+
+    @router.get("/questions/{name}")
+    async def question(name: str, request: Request) -> Response:
+        await require_here(wanted := id_of(name).hex())
+        for entry in await entries(request, 1, wanted):
+            names = filter(None, [entry.pooled, *entry.left[:1]])
+            versions = [await service.call(_version, core, version) for version in names]
+            return json_answer({"entry": entry, "versions": versions, "is_operator": _is_operator(request)})
+        raise Refused("not_found", "your node knows no such question", 404)
+
+    @router.get("/figures/{version}")
+    async def figures(version: str, request: Request) -> Response:
+        if not _is_operator(request):
+            raise Refused("role_forbidden", "this session is read-only, and sees no figures", 403)
+        return json_answer(await service.call(showing.figures_of, core, site.home, id_of(version)))
+
+    return router
+
+
+def _is_operator(request: Request) -> bool:
+    return bool(request.scope["state"]["session"].role == "operator")
+
+
+def _version(core: Core, version: str) -> dict[str, Any]:
+    """The time of some figures, the sites that were pooled, and why the figures are not shown any more."""
+    made = held_version(core, bytes.fromhex(version))
+    return {
+        "version": version,
+        "at": made.header.at,
+        "sites": sorted({answer.member for answer in core.holdings.get_all(made.body.inputs, Actuation)}),
+        "ended": next(map(reason_of, unmet_by(clearance.Request("check", core, [(core, made)]))), ""),
+    }

@@ -1,0 +1,34 @@
+"""The question of a pooled query as labelled facts, for a person who judges its answer. Functions of the core."""
+
+from __future__ import annotations
+
+from comity.node.core.core import Core
+from comity.node.views import request_words as words
+from comity.protocol.execution import Intent
+from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, Question, asset_of, offer_named
+from comity.protocol.verified import VerifiedRecord
+
+
+def question_facts(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
+    """The lines for each label; empty unless the intent makes an answer or pooled figures."""
+    code = intent.body.code
+    core = core.coalitions.holder(code.digest, core)
+    question = core.holdings.get(code.digest, Question)
+    if question is None:
+        return {}
+    body = question.body
+    assets = {
+        asset_of(intent.member, kind, body.table, core.coalition, question.id) for kind in (ANSWERS, POOLED)
+    }
+    if assets.isdisjoint(group.asset for group in intent.body.classes):
+        return {}
+    lines = body.sql.strip().replace("\r\n", "\n").split("\n")
+    return {
+        "Question": [f"{question.member} asks {words.row(body.sites)} about {words.name(body.table)}."],
+        # A fact with more lines would be cut.
+        "SQL": list(map(words.name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
+        "Least group": [
+            f"A figure leaves only if at least {offer.body.least_group:,} persons are behind it."
+            for offer in core.holdings.get_all([offer_named(code.revision)], Offer)
+        ],
+    }

@@ -1,0 +1,156 @@
+"""Pooled queries as people see them: in a real browser, in commands, in a report and in the webhook."""
+
+import json
+
+import pytest
+
+from accessibility import faults
+from comity.node.audit.statement import LINES
+from comity.node.home.home import Home
+from comity.node.notify.webhook import Webhook
+from command_line import comity
+from page_visits import go, import_key, with_page
+from pooling import AT_HOME, TOTAL, WARDS, offer, officer, terms, visits
+from studies import INSTITUTE, NORTH, SOUTH, eventually, studies
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+MARKUP = "<img src=x>"
+SQL = WARDS.format("visits") + f"\n-- {MARKUP}"
+WAITS = 75
+
+
+@pytest.fixture(scope="module")
+def notifications():
+    with pytest.MonkeyPatch.context() as patch:
+        bodies = []
+        patch.setattr(Webhook, "put", lambda _, body, member: bodies.append(body))
+        yield bodies
+
+
+@pytest.fixture(scope="module")
+def study(notifications):
+    """The institute, the north, and the officer who approves each answer of the north."""
+    with studies() as here:
+        members = institute, north, south = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
+        with_page(Home(institute.home))
+        with_page(Home(north.home), notify_webhook="http://127.0.0.1:9/never-called")
+        here.found("home", [north], AT_HOME)
+        here.found("study", members, terms("visits"))
+        offer(
+            north,
+            institute,
+            "visits",
+            visits(east=40, icu=30, burns=2, **{MARKUP: 9}),
+            "--approval",
+            "officer",
+        )
+        offer(south, institute, "visits", visits(east=20, icu=4))
+        yield institute, north, officer(north)
+
+
+def enter(page, member, *options):
+    page.goto("about:blank")
+    page.goto(member.comity("page", *options)["link"])
+    page.locator("nav a[aria-current]").wait_for()
+
+
+def open_question(page):
+    go(page, "Questions")
+    page.locator("article", has_text=MARKUP).locator("a").press("Enter")
+    page.locator("#sql").wait_for()
+
+
+def judge(page, north, key):
+    enter(page, north)
+    assert page.locator("#to-questions").is_hidden(), "the coalition at home has no tables"
+    go(page, "Your key")
+    import_key(page, key)
+    page.locator("#companion").wait_for(state="attached")
+    go(page, "Waiting")
+    page.locator("main .button.primary").click()
+    page.click("#look")
+    assert MARKUP in page.inner_text("#table-rows")
+    facts = page.inner_text(".labelled")
+    assert all(
+        words in facts for words in (*SQL.split("\n"), f"{INSTITUTE} asks", "at least 5 persons", "study")
+    )
+    page.click("#approve-0")
+    page.click("#sign")
+    page.locator("#outcome", has_text="was submitted").wait_for()
+
+
+def turn_many_rows(page):
+    def enlarge(route):
+        rows = [
+            [{"text": text, "low": number, "high": number} for text in [str(number)] * 6 + ["yes"]]
+            for number in range(10_000)
+        ]
+        route.fulfill(json={"headings": list("abcdefg"), "rows": rows, "notes": []})
+
+    page.route("**/api/figures/*", enlarge, times=1)
+    open_question(page)
+    page.press("#table-pooled-Next", "Enter")
+    page.locator(":focus", has_text="Rows 201 to 400 of 10,000").wait_for()
+    assert page.locator("tbody tr").count() == 200
+
+
+async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
+    institute, north, person = study
+
+    def visit(page):
+        institute.comity("pool", SQL, "--partial")
+        enter(page, institute)
+        open_question(page)
+        assert f"lack the answer of {NORTH}" in page.inner_text("#pooled")
+        assert page.locator("td:has-text('at least 20') .open").count() == 1
+
+        judge(page, north, person[1])
+        version = institute.comity("pool", SQL)["version"]
+        with page.expect_response("**/api/questions/*") as details:
+            open_question(page)
+        assert ("icu" in page.inner_text("#given"), "burns" in details.value.text()) == (True, False)
+        go(page, "Overview")
+        assert page.locator("#left tbody tr").count() == 1
+        assert "_answers" not in page.inner_text("main")
+
+        enter(page, institute)
+        open_question(page)
+        assert page.locator("td:has-text('30 to 34') .range").count() == 1
+        assert page.locator("tr:has-text('icu') .partial").count() == 3
+        assert page.locator("tr:has-text('east') :is(.range, .partial), main img").count() == 0
+        assert faults(page) == []
+        turn_many_rows(page)
+        institute.comity("invalidate", version)
+        page.locator("#pooled", has_text="not shown any more").wait_for()
+
+        enter(page, institute, "--look-only")
+        fetch = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
+        assert page.evaluate(fetch, f"/api/figures/{version}") == "role_forbidden"
+
+    with at.screen(viewport={"width": 960, "height": 600}) as screen:
+        await screen.do(visit)
+
+
+def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path):
+    (institute, north, person), sql = study, TOTAL.format("visits")
+    institute.comity("pool", sql, status=WAITS)
+    question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)
+    answer, in_study = question["answer_asset"], ("--coalition", "study")
+    eventually(lambda: any(body["page"].endswith(f"#/result/{question['answer']}") for body in notifications))
+    assert f"the answer to a question of {INSTITUTE}" in north.says("waiting")
+    outputs = [
+        north.says("release", "show", answer, *person),
+        north.says("release", "approve", answer, "--yes", *person),
+    ]
+    assert sql in outputs[0]
+    outputs += [north.says("release", "list"), north.says("why", answer), north.says("why", "visits")]
+    pooled = institute.comity("pool", sql)["version"]
+    outputs += [institute.says("lineage", "show", pooled), north.says("usage", *in_study)]
+    untrue = (" 0 rows", "1,048,576", "1048576", "sensor", "failed", "discarded", "agent")
+    assert [(words, output) for output in outputs for words in untrue if words in output] == []
+
+    north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
+    comity("verify", tmp_path / "report")
+    rows = list(map(json.loads, (tmp_path / "report" / LINES).read_text().splitlines()))
+    assert {row["rows_made"] for row in rows if row["versions"]} == {None}
+    assert any(f"asked to read {NORTH}/visits for pooled queries" in row["text"] for row in rows)
