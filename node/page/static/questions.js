@@ -84,11 +84,11 @@ async function figures({ entry, is_operator: isOperator }, { version, at, sites,
   if (ended) return section(el("p", {}, `The figures are not shown any more: ${ended}.`));
   if (!isOperator) return section(el("p", {}, "Your link only lets you read the facts. To see figures, ask for a link that ", el("code", {}, "comity page"), " prints without ", el("code", {}, "--look-only"), "."));
   try {
-    kept.figures ??= await get(`/api/figures/${version}`);
+    kept.figures = await (kept.request ??= get(`/api/figures/${version}`));
     kept.failure = "";
   } catch (error) {
     if (error.code === "session_ended") throw error;
-    kept.failure = error.message;
+    Object.assign(kept, { request: null, failure: error.message });
     return section(el("p", { class: "failed" }, `The figures cannot be shown: ${error.message}.`));
   }
   const without = isPooled ? entry.sites.filter((site) => !sites.includes(site)) : [];
