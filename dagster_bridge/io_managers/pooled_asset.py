@@ -135,11 +135,6 @@ def _materialize(wish: Wish, coalition: str, wait_max_s: float | None) -> None:
             f"its IO manager is {type(manager).__name__}, and only Comity's stores keep pooled tables. Give it the"
             " io_manager_key of a GovernedFilesIOManager or a GovernedDuckDBIOManager"
         )
-    if gate.names(frozenset({name_in(context, key)})) is False:
-        raise ConfigError(
-            "no policy is enforced for it, so later assets would not belong to the sites. Add it to the [[assets]] of"
-            " your policy, or end its audit mode"
-        )
     options, attempt = gate.options, context.previous_attempt_count
     wish = replace(
         wish,

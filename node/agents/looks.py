@@ -103,7 +103,7 @@ def _of_answer(core: Core, home: Home, record: SignedRecord, now: int) -> list[L
     (person,) = core.holdings.get_all([record.header.authority], Credential)
     figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
-    note = "This is all that would leave. Groups of too few persons are not in it."
+    note = "This is all that would leave."
     return [
         LookPart(
             "rows", "The answer", [note, *figures.notes], list(figures.headings), rows, {"rows": len(rows)}

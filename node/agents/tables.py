@@ -44,6 +44,7 @@ from comity.protocol.extracts import ORCHESTRATOR, Statement, extract_of, source
 from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.outcome import Obligation, union
+from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.reviews import sql_files
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.value_obligations import REPLACEMENTS, columns_of
@@ -195,7 +196,7 @@ def asset_names(agent: Agent) -> list[str]:
         for realm in {PRODUCTION, agent.realm}
         for name in assets_below(core.store, filed_as(domain, realm), core.coalition)
     }
-    return sorted(filter(agent.reads, names))
+    return sorted(name for name in filter(agent.reads, names) if not is_for_questions(name))
 
 
 def assets_named(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[list[str], str]]:

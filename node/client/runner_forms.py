@@ -133,6 +133,7 @@ class OfferedData(msgspec.Struct, frozen=True):
 
     Attributes:
         asset: the id under which rules see it. `table` has its versions, unless it is a file.
+        is_governed: whether a policy covers that id. Otherwise no record names the table or its further columns.
         stamp: differs when the data do.
         purpose: the only purpose of the offer's coalition; otherwise empty.
         memory, key: the file with the rows behind earlier answers, and the key by which rows are hashed.
@@ -142,6 +143,7 @@ class OfferedData(msgspec.Struct, frozen=True):
     terms: Terms
     asset: str
     table: Opened | None
+    is_governed: bool
     stamp: str
     purpose: str
     memory: str

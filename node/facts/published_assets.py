@@ -17,6 +17,7 @@ from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.verified import VerifiedRecord
 
 PARTNER_SLOTS_MAX: Final = 2_000
@@ -59,7 +60,8 @@ def _partner_heads(core: Core) -> tuple[list[Head], int]:
     partners = (m for m in core.holdings.epoch.members.values() if m.id != core.identity.member)
     known, realm = 0, usual_realm(core)
     for domain in (domain for partner in partners for domain in partner.namespaces):
-        assets = sorted(heads_by_asset(core.store, filed_as(domain, realm), core.coalition), key=len)
+        held = heads_by_asset(core.store, filed_as(domain, realm), core.coalition)
+        assets = sorted((heads for heads in held if not is_for_questions(heads[0].asset)), key=len)
         room = PARTNER_SLOTS_MAX
         for place, heads in enumerate(assets):
             share = min(len(heads), -(-room // (len(assets) - place)))

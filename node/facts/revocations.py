@@ -138,7 +138,9 @@ def _target(core: Core, record: AnyRecord, subject: bytes, target: AnyRecord | N
     return {
         "record": subject.hex(),
         "kind": target.header.kind,
-        "subject": str(getattr(target.body, "subject", getattr(target.body, "node", ""))),
+        "subject": str(
+            getattr(target.body, "subject", getattr(target.body, "node", getattr(target.body, "table", "")))
+        ),
         "counts": takes_back(record, target, links, core.clock.now()),
     }
 

@@ -25,6 +25,7 @@ class Kept(msgspec.Struct, frozen=True):
     stamp: str = ""
     lacks_memory: bool = False
     withheld: list[tuple[str, str, str]] = []
+    is_governed: bool = False
 
 
 def keep_form(home: Home, offer: bytes, form: OfferForm) -> None:

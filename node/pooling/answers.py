@@ -91,7 +91,10 @@ def next_move(
         return job
     if conflicts or job.let_go:
         return job
-    if not _has_data(home, made, job.data.stamp):
+    kept = pool_files.figures_of(home, made.id)
+    if kept is None or kept.is_governed != job.data.is_governed:
+        return job
+    if kept.stamp != job.data.stamp:
         # New data replace no answer that a person judges, until it is pooled. Otherwise sites whose tables change
         # each night could never have their answers approved at the same time.
         is_judged = bool(copy_request(core, made, question.member).results)

@@ -17,7 +17,7 @@ from comity.node.client.problems import Refused, first_of
 from comity.node.client.runner_forms import OfferedData
 from comity.node.clock import DAY_S
 from comity.node.core.core import Core
-from comity.node.facts.assets import asset_id, governance_in
+from comity.node.facts.assets import asset_id, governance_in, governs
 from comity.node.facts.unnamed_runs import automation_of
 from comity.node.home import data_keys, pool_files
 from comity.node.home.home import Home
@@ -167,6 +167,7 @@ def data_of(core: Core, home: Home, form: OfferForm, offer: Offer) -> OfferedDat
         Refused: the file is missing, or the asset cannot be queried.
     """
     asset = asset_id(core, form.asset or form.table)
+    core.coalitions.require_open([asset])
     if core.observed().covers(asset):
         raise refused(f"{asset} is in audit mode, so its rules would not apply", "stop audit mode for it")
     table = _versions(core, asset) if form.asset else None
@@ -177,6 +178,7 @@ def data_of(core: Core, home: Home, form: OfferForm, offer: Offer) -> OfferedDat
         terms=tables_in_force(core.holdings)[form.table],
         asset=asset,
         table=table.opened() if table is not None else None,
+        is_governed=any(governs(holder, asset) for holder in core.coalitions),
         stamp=stamp.hex(),
         purpose=purpose_of(core, ""),
         memory=str(memory_of(core, home, offer)),

@@ -82,7 +82,7 @@ class Site:
                 done = await self._runners.do(POOL, CheckOffer(data, new_memory=is_new))
                 if done.code or done.misfits:
                     raise offers.refused(
-                        "nothing is offered: " + "\n".join(done.misfits or [failure_of(done)])
+                        "nothing is offered.\n" + "\n".join(done.misfits or [failure_of(done)])
                     )
             except BaseException:
                 if is_new:
@@ -222,7 +222,9 @@ class Site:
                 return Standing("declined", done.message, is_public=True)
             return Standing("declined" if done.code == "offer_refused" else "waits", failure_of(done))
         made = await service.call(lambda: next(own_versions(service.core, question)))
-        kept = pool_files.Kept(done.file, job.data.stamp, done.lacks_memory, done.withheld)
+        kept = pool_files.Kept(
+            done.file, job.data.stamp, done.lacks_memory, done.withheld, job.data.is_governed
+        )
         await trio.to_thread.run_sync(pool_files.keep_figures, self.home, made.id, kept)
         return None
 

@@ -51,6 +51,7 @@ from comity.steps.course.errors import (
     unanswered,
 )
 from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.node_access.governed_assets import governed_at
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.requester import who_asks
@@ -71,6 +72,9 @@ PAUSE_S: Final = 1.0
 """Time between two requests to a site that waits or is offline."""
 DECISION_S: Final = 20.0
 """The shortest wait for the decision on the step that pools."""
+RIVALS_MAX: Final = 8
+"""Other programs that may pool the same question at the same time. Only one of them can record the next version."""
+_OF_RIVAL: Final = ("slot_taken", "permit_used", "permit_of_another_run")
 STATES: Final = {
     "answered": "has answered",
     "working": "is working",
@@ -226,7 +230,22 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[Compiled, OfferedTable]:
 def pooled(client: NodeClient, wish: Wish, told: Told) -> Outcome:
     """Ask, collect and pool. `told` hears of each site when its state changes. Raises as `pool`."""
     asking.require_wait(wish.wait_max_s)
+    for _ in range(RIVALS_MAX):
+        try:
+            return _tried(client, wish, told)
+        except StepRefused as exc:
+            if set(exc.codes).isdisjoint(_OF_RIVAL):
+                raise
+    return _tried(client, wish, told)
+
+
+def _tried(client: NodeClient, wish: Wish, told: Told) -> Outcome:
     try:
+        if wish.table is not None and not governed_at(client).name([wish.table[0].name]):
+            raise ConfigError(
+                f"no policy is enforced for {wish.table[0].name}, so later assets would not belong to the sites. Add it"
+                " to the [[assets]] of your policy, or end its audit mode"
+            )
         compiled, table = compiled_for(client, wish.sql)
         sites = sorted(set(wish.sites)) or [offer.site for offer in table.offers]
         form = QuestionForm(table.terms.name, wish.sql.strip(), sites, wish.purpose, wish.credential)
@@ -392,9 +411,13 @@ def _recorded(
     )
     if wish.table is None:
         return outcome
+    from comity.steps.course.left_out import left_out
     from comity.steps.course.staged_output import StagedOutput
 
     slot, store = wish.table
     output = StagedOutput(course, store, {slot: _frame(result.table)})
     with closing(output), refusing(WriteRefused, f"{slot.name} is not written", course.answer):
-        return replace(outcome, table_version=output.write()[0].actuation)
+        versions = output.write()
+    for _, sentence in left_out(slot.name, versions):
+        course.client.warn(sentence)
+    return replace(outcome, table_version=versions[0].actuation)

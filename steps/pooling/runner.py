@@ -145,8 +145,10 @@ class SiteRunner(Runner):
         plan = compile_question(job.sql, [data.terms]).plan
         for name in set(plan.columns).intersection(data.form.lacks):
             raise QuestionError(f"it does not offer the column {name}")
-        output = recording.output_form(job.asset, ANSWER_TYPE, plan, data.form.columns if data.table else {})
-        run = f"{job.question[:16]}-{job.generation}"
+        output = recording.output_form(
+            job.asset, ANSWER_TYPE, plan, data.form.columns if data.is_governed else {}
+        )
+        run = f"{hashlib.sha256(job.asset.encode()).hexdigest()[:16]}-{job.generation}"
         form = StepForm(ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose)
         course = self._begun(data, replace(form, revision=job.offer, configuration=job.offer))
         table, memory = self._table(course, data), self._memory(data)
@@ -172,15 +174,19 @@ class SiteRunner(Runner):
 
     def _begun(self, data: OfferedData, form: StepForm) -> Course:
         """Add the extract to a step, have it decided, and begin its work."""
-        extract = OutputForm(
-            _extract(data), "", self._columns(data), EXTRACT_TYPE, reversible=True, samples=False
-        )
+        outputs, columns = list(form.outputs), self._columns(data)
+        if data.is_governed:
+            # A file has no version, so its classes and its coalitions reach the answer through the extract.
+            outputs = [replace(output, reads=None if data.table else [data.asset]) for output in outputs]
+            outputs.insert(
+                0, OutputForm(_extract(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False)
+            )
         inputs = [
             InputForm(data.asset, partition) for partition in (data.table.partitions if data.table else ())
         ]
         step = replace(
             form,
-            outputs=[*form.outputs, extract],
+            outputs=outputs,
             inputs=inputs,
             context=self._context,
             together=True,
@@ -195,8 +201,8 @@ class SiteRunner(Runner):
             raise StepRefused(f"step {step.step} is refused: {asking.listed(causes)}", causes, answer)
         assets = {output.asset for output in step.outputs}
         course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
-        for asset in assets - {extract.asset}:
-            met = course.permitted(extract.asset, "").obligations
+        for asset in assets - {_extract(data)}:
+            met = course.permitted(_extract(data), "").obligations if data.is_governed else []
             recording.require_whole(course, course.permitted(asset, ""), met)
         if course.has_permit:
             course.start(course.all_permitted(), has_read=True)
@@ -217,7 +223,7 @@ class SiteRunner(Runner):
 
     def _table(self, course: Course, data: OfferedData) -> SiteTable:
         """The extract under the step's permit. A kept one serves only if it would be made in the same way now."""
-        begun = course.begun(course.permitted(_extract(data), "")) if course.has_permit else None
+        begun = course.begun(course.permitted(_extract(data), "")) if data.is_governed else None
         permitted, memory = begun.permitted if begun else None, self._memory(data)
         name = msgspec.json.encode([data.terms, data.form.file, data.asset])
         applied = permitted and (permitted.columns, permitted.obligations, permitted.values)

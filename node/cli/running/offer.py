@@ -22,6 +22,14 @@ if TYPE_CHECKING:
     from comity.node.client.pool_forms import OfferForm, OwnOffer, QuestionEntry
 
 SQL_SHOWN: Final = 80
+_STATES: Final = {
+    "": "was not asked for",
+    "unanswered": "is made when the asker asks again",
+    "waits": "waits",
+    "declined": "is declined",
+    "ready": "leaves when the asker asks again",
+    "left": "has left",
+}
 
 Columns = Annotated[
     list[str] | None,
@@ -256,7 +264,7 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
     def say(out: Console) -> None:
         out.print(f"{asked.asker} asked {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:")
         out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
-        out.print(": ".join(filter(None, ("Your answer", asked.state or "not asked", asked.reason))))
+        out.print(": ".join(filter(None, (f"Your answer {_STATES[asked.state]}", asked.reason))))
         for version, figures in left.items():
             out.print("", f"Version {short(version)} has left:")
             if isinstance(figures, str):

@@ -119,9 +119,12 @@ def pool(
 def _client(at: Here) -> NodeClient:
     from comity.node.client import NodeClient
     from comity.node.client.connections import worker_access
+    from comity.node.home.home import find_home
 
     access = worker_access() if at.home is None else None
-    client = NodeClient.of_worker(access) if access else NodeClient.of_home(at.hand().home.path)
+    client = (
+        NodeClient.of_worker(access) if access else NodeClient.of_home(find_home(at.home, os.environ).path)
+    )
     return client.within(at.coalition)
 
 

@@ -27,6 +27,7 @@ from comity.protocol.extracts import source_of
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Obligation
+from comity.protocol.pooling.records import is_answer
 from comity.protocol.value_obligations import LISTS, PERIOD
 from comity.protocol.verified import VerifiedRecord
 
@@ -36,6 +37,8 @@ def with_lists(core: Core, form: StepForm) -> StepForm:
     names = _lists_by_output(core, form)
     if not names:
         return form
+    # An answer is made from the rows that the lists of its extract have left.
+    names |= {asset: sorted(set[str]().union(*names.values())) for asset in names if is_answer(asset)}
     known = names.keys() | {asset_id(core, entry.asset) for entry in form.inputs}
     new = sorted({name for some in names.values() for name in some if asset_id(core, name) not in known})
     outputs = [

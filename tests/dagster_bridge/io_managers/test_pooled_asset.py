@@ -95,11 +95,6 @@ def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
     assert words in failure(result).description
 
 
-def test_an_asset_that_no_policy_covers_is_not_pooled(node, tmp_path):
-    node.governs("*/other")
-    assert "[[assets]]" in failure(run([pooled_asset("wards", SQL)], node.home, tmp_path)).description
-
-
 def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_LOCAL", "1")
     # The report of the refusal would start the node.

@@ -1,5 +1,7 @@
 """Offers, questions, officers and proofs, between three running nodes. Each test has a table of its own."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import msgspec
 import pandas as pd
 import pytest
@@ -71,9 +73,9 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
         (PADDED_SIZE, 0, True)
     }
     assert {made.metering.duration_ms for made in versions} == {0}
-    of_north = b"".join(record.encoded() for record in records if record.header.member == NORTH)
+    shared = b"".join(record.encoded() for record in records)
     assert [
-        word for word in (b"secret_note", b"zq-", b"burns", b".csv", b"_extracts") if word in of_north
+        word for word in (b"secret_note", b"zq-", b"burns", b".csv", b"_extracts") if word in shared
     ] == []
     assert b"burns" not in pooled[2].read_bytes()
 
@@ -122,6 +124,17 @@ def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, 
     assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
     copy("wards", "paper", **place)
     assert members[0].version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+
+
+def test_an_asset_that_no_policy_covers_would_lose_its_owners(members, pooled, tmp_path):
+    with pytest.raises(comity.ConfigError, match="no policy is enforced"):
+        comity.pool(WARDS.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
+
+
+def test_several_programs_pool_one_question_at_once(members, pooled):
+    with ThreadPoolExecutor() as threads:
+        frames = threads.map(lambda _: comity.pool(WARDS.format(pooled[0]), home=members[0].home), range(3))
+        assert len({frame.attrs["version"] for frame in frames}) == 3
 
 
 def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):

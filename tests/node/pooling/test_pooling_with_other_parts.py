@@ -32,7 +32,7 @@ def withdraw(site, folder, count):
 
 def test_the_rules_and_lists_of_a_site_hold(tmp_path):
     lines = 'drop = ["patient_id", "age"]\nwithout_listed = { patient_id = { list = "withdrawals", within_days = 0 } }'
-    at_home = policy({"*/visits": f"health\n{lines}", "*/**": "internal"})
+    at_home = policy({"*/visits": f"health\n{lines}", "*/withdrawals": "internal"})
     with studies() as here:
         institute, north, _ = study(here, terms("visits"), at_home)
         withdraw(north, tmp_path, 10)
