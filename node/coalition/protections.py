@@ -162,12 +162,29 @@ def _by_column(term: Obligation) -> list[Obligation]:
     return [Obligation(term.code, parameters) for parameters in named] or [term]
 
 
+def _is_coarser(term: Obligation, wanted: Obligation) -> bool:
+    """Whether the values of one generalization follow from those of another, as the year does from the month."""
+    match term.parameters, wanted.parameters:
+        case {"to": "year"}, {"to": "month"}:
+            return True
+        case {"first": int(kept)}, {"first": int(before)}:
+            return kept <= before
+        case {"step": int(step)}, {"step": int(before)} if before:
+            return step % before == 0
+        case _:
+            return False
+
+
 def _implies(term: Obligation, wanted: Obligation) -> bool:
     parameters = dict(term.parameters)
     for name in _THRESHOLDS:
         least, needed = parameters.get(name), wanted.parameters.get(name)
         if isinstance(least, int) and isinstance(needed, int):
             parameters[name] = min(least, needed)
+    if _is_coarser(term, wanted):
+        parameters |= {
+            name: wanted.parameters[name] for name in ("to", "first", "step") if name in wanted.parameters
+        }
     if "distinct" not in wanted.parameters:
         # So many persons have at least so many rows.
         parameters.pop("distinct", None)

@@ -214,7 +214,7 @@ def terms_in_words(terms: Terms) -> list[str]:
         f"A figure leaves a site only if at least {terms.least_group} persons are behind it.",
         "An answer may show that a group is empty."
         if terms.zeros
-        else "An empty group looks like a small group.",
+        else "An answer lists neither small nor empty groups.",
         (
             f"{', '.join(terms.askers) or 'All members'} may ask. The daily limit of questions is"
             f" {terms.questions_per_day} for each member."

@@ -49,8 +49,10 @@ def why_not_taken(core: Core, question: Asked) -> str:
     offer = offers_of(core.holdings, body.table).get(core.identity.member)
     if offer is None:
         return f"it does not offer {body.table}"
-    if reason := why_ended(core.holdings, offer, now) or why_not_asked(core, question):
+    if reason := why_not_asked(core, question):
         return reason
+    if reason := why_ended(core.holdings, offer, now):
+        return f"{reason}, so the site has to offer the table again"
     if offer.body.askers and question.member not in offer.body.askers:
         return f"its offer is not for {question.member}"
     return ""

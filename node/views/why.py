@@ -329,7 +329,11 @@ def _by_column(core: Core, name: str) -> Asked | None:
     if not asset or not column or "/" in column:
         return None
     found = _by_asset(core, name, f".{column}")
-    return replace(found, column=column) if found is not None and not found.is_unmade else None
+    if found is None:
+        return None
+    names = asset_id(core, asset), asset_id(core, f"{asset}.{column}")
+    has_own_entry = any(len({bundle.rule_for(name) for name in names}) > 1 for bundle in core.policies)
+    return replace(found, column=column) if has_own_entry or not found.is_unmade else None
 
 
 def _by_asset(core: Core, name: str, column: str = "") -> Asked | None:

@@ -194,6 +194,8 @@ class _Figures:
     def _add_sum(self, checker: Checker, figure: Figure, behind: Cells, passes: Array) -> None:
         """Add a sum, and its squares if the plan has them. Squares never leave without their sum."""
         measure, zeros = self._table.measures[figure.column], self._table.terms.zeros
+        if measure.has_two_values:
+            return
         passes &= ~is_dominated(behind, measure.values[behind.rows], zeros=zeros)
         if any(
             quoted(figure.column) in sql
@@ -204,7 +206,7 @@ class _Figures:
         if measure.is_unusual is not None:
             unusual = behind.where(measure.is_unusual[behind.rows])
             passes &= (unusual.sizes == 0) | (unusual.persons >= self._least)
-            families = measure.families("unusual")
+            families = measure.families("unusual") + ((COUNTS,) if measure.column.key else ())
             layers.append(
                 checker.layer(unusual, passes & (unusual.sizes > 0), families, "values", measure.hashes)
             )

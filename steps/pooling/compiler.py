@@ -53,7 +53,7 @@ _INSTEAD: Final = {
     **dict.fromkeys(("count_if", "countif"), "group by the condition, and write count(*)"),
     **dict.fromkeys(
         ("corr", "covar_samp", "covar_pop", "regr_slope"),
-        "group by bins of one column, and write avg of the other",
+        "if one column is a key, group by its bins, and write avg of the other",
     ),
     **dict.fromkeys(("date_part", "day", "week", "dayofweek"), "write year(x), quarter(x) or month(x)"),
     **dict.fromkeys(("date_diff", "datediff", "age"), "the terms need the difference as a column of its own"),

@@ -27,6 +27,7 @@ class Measure:
         names: the names under which the memory knows the column.
         hashes: the hash of the value of each row number.
         is_unusual: if most rows have one value, whether each row has another. A sum is then about those rows.
+        has_two_values: whether its sum would be a count, which the checks of counts never see.
     """
 
     def __init__(self, column: Column, cells: Any, names: tuple[str, ...], hashes: bytes) -> None:
@@ -43,6 +44,8 @@ class Measure:
         known = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]
         middle = np.partition(known, len(known) // 2)[len(known) // 2] if len(known) else 0
         self.is_unusual: Array = self.values != middle if 2 * (known == middle).sum() > len(known) else None
+        others = known[known != middle]
+        self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
     def families(self, kind: str) -> tuple[str, ...]:
         return tuple(f"{kind} of {name}" for name in self.names)

@@ -133,8 +133,11 @@ class SiteRunner(Runner):
             # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
             course = self._begun(data, form)
         table = self._table(course, data)
+        binary = ", ".join(name for name, measure in table.measures.items() if measure.has_two_values)
         return Done(
             misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
+            message=f"No sum or mean of {binary} leaves: with only two values, that would be a count"
+            * bool(binary),
             rows_made=table.rows,
             persons=table.persons,
             lacks_memory=self._memory(data) is None or table.is_unrecognised,

@@ -270,7 +270,8 @@ class _Reader:
             case "Column" if _kind(node.this) == "Identifier":
                 if node.table.casefold() not in ("", self.table.casefold()):
                     raise QuestionError(
-                        f"the question has no table {node.table!r:.80}: write only the column"
+                        f"the question has no table {node.table!r:.80}: write only the column, and a name with"
+                        " a dot in double quotes"
                     )
                 is_all = (node.name.upper(), node.this.quoted) == ("ALL", False)
                 return ALL if is_all else Node("qualified" if node.table else "name", text=node.name)

@@ -242,10 +242,14 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
         ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
         ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
         ("personal =", "persnal =", "4.*did you mean personal"),
-        ('= "outgoing"', '= "internal"', "export loses: drop patient_id, \\*email.*--yes"),
+        ('= "outgoing"', '= "internal"', "export loses a protection, to drop patient_id, \\*email.*--yes"),
         ('"*/export"', '"*/exprot"', "export loses"),
-        ('"*email", ', "", "loses: drop \\*email"),
-        ('= "outgoing"', '= "outgoing"\npseudonymize = ["patient_id"]', "loses: drop patient_id"),
+        ('"*email", ', "", "loses a protection, to drop \\*email"),
+        (
+            '= "outgoing"',
+            '= "outgoing"\npseudonymize = ["patient_id"]',
+            "loses a protection, to drop patient_id",
+        ),
         ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
         ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
     ],
@@ -255,6 +259,12 @@ def test_a_mistake_publishes_nothing(north, old, new, words):
     write(text=POLICY.replace(old, new))
     assert re.search(words, north.says("policy", "publish", status=2))
     assert exported() == USUAL
+
+
+def test_only_a_finer_generalization_needs_a_yes(north):
+    for line, status in (("month", 0), ("year", 0), ("month", 2)):
+        write(text=POLICY.replace('= "outgoing"', f'= "outgoing"\ngeneralize = {{ admitted = "{line}" }}'))
+        north.says("policy", "publish", status=status)
 
 
 def test_only_a_wider_permit_needs_a_yes(north):

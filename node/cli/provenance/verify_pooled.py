@@ -53,10 +53,12 @@ def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
         out.print(Verbatim(f"They counted the rows with {pooled.plan.where}."))
     out.print(f"Pooled again, their answers give the figures of version {short(report.version.hex())}:", "")
     figures = figure_table(report.terms, pooled)
+    # The counts of all bins fill screens. They are in the JSON.
+    shown = [place for place, heading in enumerate(figures.headings) if not heading.startswith("bins of ")]
     table(
         out,
-        figures.headings,
-        ([cell.text for cell in row] for row in figures.rows),
+        [figures.headings[place] for place in shown],
+        ([row[place].text for place in shown] for row in figures.rows),
         "No group has left any site.",
     )
     out.print(

@@ -114,9 +114,9 @@ def offer(
         file, asset = _file_and_asset(source)
         mapped = (columns, _values(value or []), without or [])
         limits = (least_group, approval, asker or [], per_day, days)
-        _offer(at, client, OfferForm(name or Path(source).stem, file, asset, *mapped, *limits))
+        _offer(at, client, OfferForm((name or Path(source).stem).lower(), file, asset, *mapped, *limits))
     elif withdraw or accept_loss:
-        _change(at, client, withdraw, accept_loss)
+        _change(at, client, withdraw.lower(), accept_loss.lower())
     elif question:
         _show(at, client, _question(client, question))
     elif let_go:

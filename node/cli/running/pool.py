@@ -140,7 +140,11 @@ def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Pat
     try:
         outcome = asking.pooled(client, wish, told)
     except StepDeferred as exc:
-        hint = "Run the command again later."
+        hint = (
+            "Ask the site's operator."
+            if "declined" in exc.details.values()
+            else "Run the command again later."
+        )
         if "answered" in exc.details.values():
             hint += " To do without these sites, add --partial, or choose the others with --sites."
         if at.as_json:
@@ -159,18 +163,20 @@ def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Pat
     if proof is not None and outcome.proof is not None:
         asking.write_proof(outcome.proof, proof)
         lines.append(f"Wrote {proof}. It holds each site's answer, so keep it as confidential as they are.")
-        lines.append(f"Check it with: comity verify {word(proof)} --roots {_roots(at, client, outcome)}")
+        roots = "ROOTS" if client.is_worker else _roots(at, outcome.question.coalition, outcome.proof.bundle)
+        lines.append(f"Check it with: comity verify {word(proof)} --roots {roots}")
     show(_as_json(outcome), at.as_json, lambda console: _say(console, outcome, lines, is_cut=out is not None))
 
 
-def _roots(at: Here, client: NodeClient, outcome: Outcome) -> str:
+def _roots(at: Here, coalition: str, bundle: bytes) -> str:
+    """The roots of the bundle's own epoch. The newest roots stop fitting it when the coalition changes."""
     from dataclasses import replace
 
-    return (
-        "ROOTS"
-        if client.is_worker
-        else word(replace(at, coalition=outcome.question.coalition).hand().home.roots)
-    )
+    from comity.protocol.bundle import decode_bundle
+
+    home = replace(at, coalition=coalition).hand().home
+    of_epoch = home.roots_of(len(decode_bundle(bundle).epochs) - 1)
+    return word(of_epoch if of_epoch.exists() else home.roots)
 
 
 def _as_json(outcome: Outcome) -> dict[str, Any]:

@@ -128,10 +128,11 @@ def test_a_person_dominates_with_all_rows(site: Site) -> None:
 
 def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
     site.offer(
-        people(n=[40] * 30 + [99] + [*range(100, 173)], x=[int(n % 10 == 0) for n in range(104)]), TERMS
+        people(n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]),
+        TERMS,
     )
     assert site.ask("sum(n)", "n IN (40, 99)") == ["threshold"]
-    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["11/104", "earlier"]
+    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "earlier"]
 
 
 def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
@@ -266,3 +267,10 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
     for damaged in (b"", b"text" * 500, stored[: len(stored) // 2], stored.replace(b"counts", b"mounts")):
         copy.write_bytes(damaged)
         assert Memory.open(copy, KEY) is None
+
+
+@pytest.mark.parametrize("last", [0, 2])
+def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
+    site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
+    assert site.ask(ROWS, "n > 0") == ["9"]
+    assert site.ask("sum(n)", by="sex") == ["earlier" if last else "threshold", "threshold"]
