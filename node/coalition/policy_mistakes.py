@@ -117,7 +117,7 @@ def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Fo
         for wider in (
             wider for wider in entries[: line.position] if pattern_within(entry.pattern, wider.pattern)
         ):
-            text = f"this line never applies, because the earlier entry {wider.pattern} matches first: move it up"
+            text = f"this line never applies: the earlier entry {wider.pattern} matches first. Move this entry up"
             raise document.error(line.key, text)
         assets = foresee(entry)
         if line.verb in REPLACING:

@@ -263,7 +263,7 @@ def test_a_mistake_publishes_nothing(north, old, new, words):
 
 def test_only_a_finer_generalization_needs_a_yes(north):
     for line, status in (("month", 0), ("year", 0), ("month", 2)):
-        write(text=POLICY.replace('= "outgoing"', f'= "outgoing"\ngeneralize = {{ admitted = "{line}" }}'))
+        write(f'generalize = {{ admitted = "{line}" }}')
         north.says("policy", "publish", status=status)
 
 

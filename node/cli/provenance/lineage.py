@@ -303,6 +303,10 @@ def export(
             f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}"
         )
         console.print("Anybody who has that roots file can do the same, without a node.")
+        epoch = len(bundle.epochs) - 1
+        console.print(
+            f"After a change of rules, this bundle needs today's roots: comity coalition roots --epoch {epoch}"
+        )
 
     show(value, at.as_json, say)
 

@@ -23,6 +23,7 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import Report
     from comity.attestation.bundles.roots import Roots
+    from comity.protocol.envelope import SignedRecord
 
 app = new_app()
 
@@ -125,12 +126,9 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
-    from comity.node.client.engine_types import ENGINE_TABLE, enforced
     from comity.node.home.owner_files import read_file
     from comity.protocol.bundle import decode_bundle
-    from comity.protocol.execution import Actuation
     from comity.protocol.pooling.files import PROOF_MAGIC
-    from comity.protocol.records import decode_body
 
     found = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
@@ -144,18 +142,13 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
-    # Only a bundle with a table in an engine is decoded again.
-    records = decode_bundle(data).records if ENGINE_TABLE.encode() in data else ()
-    wanted = {each["id"] for each in report.targets}
-    bodies = {each.id.hex(): decode_body(each) for each in records if each.id.hex() in wanted}
-    seen = {
-        i: enforced(body.content, [])[1].get("seen")
-        for i, body in bodies.items()
-        if isinstance(body, Actuation)
+    wanted = {target["id"] for target in report.targets}
+    contents = {
+        record.id.hex(): _content_of(record)
+        for record in decode_bundle(data).records
+        if record.id.hex() in wanted
     }
-    targets = tuple(
-        each | ({"seen": said} if (said := seen.get(each["id"])) else {}) for each in report.targets
-    )
+    targets = tuple(target | contents.get(target["id"], {}) for target in report.targets)
     report = replace(report, targets=targets)
     value = {
         "verified": True,
@@ -178,11 +171,37 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     show(value, as_json, lambda out: _say_report(out, report, pinned, found))
 
 
+def _content_of(record: SignedRecord) -> dict[str, str]:
+    """The words of a version's record about its content; empty for another record."""
+    from comity.node.client.engine_types import enforced
+    from comity.node.messages.terms import obligation_form
+    from comity.protocol.execution import Actuation
+    from comity.protocol.records import decoded
+    from comity.protocol.spelling import column_as_written
+
+    made, state = decoded(record, Actuation), record.header.governance
+    if made is None or state is None:
+        return {}
+    content = made.body.content
+    is_of_file = content.bound_by is None and not content.salted and record.header.outcome == "promoted"
+    words = {
+        "seen": enforced(content, [])[1].get("seen", ""),
+        "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
+        "columns": ", ".join(map(column_as_written, content.columns)),
+        "restrictions": "; ".join(obligation_form(term).in_words() for term in state.restrictions),
+    }
+    return {name: text for name, text in words.items() if text}
+
+
+_FILE_TYPES = ("text/csv", "application/vnd.apache.parquet")
 _EARLIER_ROOTS = (
     "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
     "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
 )
-_OF_CODE = {
+_OF_TARGET = {
+    "sha256": "Its file has the SHA-256 {}.",
+    "columns": "Its columns: {}.",
+    "restrictions": "The permits for it and its inputs asked to: {}.",
     "authors": "Its code was written by {}.",
     "reviewers": "Its code was reviewed by {}.",
     "forge_reviews": "The CI {} says that a forge recorded a review of its code.",
@@ -234,8 +253,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
                 target["tier"] > "1" and target["outcome"] == "promoted"
             )
             out.print(f"  It was written at trust tier {target['tier']}{signed}.")
-        for name in filter(target.get, _OF_CODE):
-            out.print(f"  {_OF_CODE[name].format(target[name])}")
+        for name in filter(target.get, _OF_TARGET):
+            out.print(f"  {_OF_TARGET[name].format(target[name])}")
         if target.get("accused"):
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
         elif "rule" in target:
