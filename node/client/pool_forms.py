@@ -71,6 +71,8 @@ class OfferEntry:
     """The columns that the site does not offer."""
     ended: str
     """Why it is not in force; empty if it is."""
+    loss_accepted: int = 0
+    """When the site last accepted the loss of its memory of earlier answers; 0 if it never has."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,6 +157,14 @@ class CheckOffer(msgspec.Struct, frozen=True, tag=True):
     new_memory: bool = False
 
 
+class Recall(msgspec.Struct, frozen=True, tag=True):
+    """Fill a new memory with the answers that the table would now give to earlier questions. Nothing leaves."""
+
+    data: OfferedData
+    questions: list[str]
+    least_group: int
+
+
 class MakeAnswer(msgspec.Struct, frozen=True, tag=True):
     """Make a generation of the asset that answers a question. With `let_go`, earlier answers hold nothing back."""
 
@@ -180,7 +188,7 @@ class Remember(msgspec.Struct, frozen=True, tag=True):
     lacks_memory: bool
 
 
-Job: TypeAlias = Parse | Run | Describe | Look | CheckOffer | MakeAnswer | Remember
+Job: TypeAlias = Parse | Run | Describe | Look | CheckOffer | Recall | MakeAnswer | Remember
 
 
 class Done(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.attestation.machines.releasing import may_let_go
+from comity.attestation.machines.releasing import COPY_DECLINED, may_let_go
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
@@ -21,7 +21,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Actuation, LaunchTicket
 from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
-from comity.protocol.pooling.records import LET_GO
+from comity.protocol.pooling.records import LET_GO, NO_REASON, is_answer
 from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
@@ -56,6 +56,8 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
         )
     if claim == LET_GO:
         _require_officer(core, record)
+    if claim == COPY_DECLINED:
+        _require_no_reason_for_answer(core, record)
     if claim == LOOKED:
         raise Refused(
             "look_refused", "a look is recorded only when rows are shown: use `comity release show`", 409
@@ -92,6 +94,18 @@ def _require_officer(core: Core, record: SignedRecord) -> None:
         ):
             text = (
                 f"only a person of {answer.member} who may approve {answer.body.asset} can let its figures go"
+            )
+            raise Refused("record_refused", text, 422)
+
+
+def _require_no_reason_for_answer(core: Core, decline: SignedRecord) -> None:
+    """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
+    if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
+        return
+    for version in core.holdings.get_all(decline.header.subject, Actuation):
+        if is_answer(version.body.asset):
+            text = (
+                f"the asker would read this reason, so the decline of an answer has the reason {NO_REASON!r}"
             )
             raise Refused("record_refused", text, 422)
 

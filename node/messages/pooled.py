@@ -21,5 +21,5 @@ UNTIL_COLLECTED: Final = (
 def asking_again(asset: str) -> str:
     """The way to a new version of an answer, or of pooled figures."""
     if is_answer(asset):
-        return "The site answers anew when the asker asks again"
+        return "While its offer holds, the site answers anew when the asker asks again"
     return "For new figures, ask the question again with `comity pool`"

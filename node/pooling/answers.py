@@ -7,15 +7,22 @@ from __future__ import annotations
 
 import base64
 from dataclasses import dataclass
-from typing import Literal
+from itertools import islice
+from typing import Final, Literal
 
-from comity.attestation.machines.pooling import Asked, Offered, approvals_under, question_behind
+from comity.attestation.machines.pooling import (
+    Asked,
+    Offered,
+    approvals_under,
+    question_behind,
+    tables_in_force,
+)
 from comity.attestation.machines.releasing import is_let_go
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copies import copy_request, reason_of
 from comity.node.clearance.request import Remedy
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.runner_forms import MakeAnswer
+from comity.node.client.runner_forms import MakeAnswer, Recall
 from comity.node.core.core import Core
 from comity.node.facts.agents import start_of_day
 from comity.node.facts.assets import governance_in
@@ -27,6 +34,9 @@ from comity.node.intents.work.copies import releasable_to
 from comity.node.pooling import offers
 from comity.protocol.frames import AnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
+
+RECALLED_MAX: Final = 500
+"""The newest questions about a table that a new memory begins with."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +151,30 @@ def _job(core: Core, home: Home, question: Asked, offer: Offered, before: Made |
         needs_approval=bool(approvals_under(core.holdings, offer)),
         let_go=let_go,
     )
+
+
+def recalls(core: Core, home: Home, memory: bytes) -> list[Recall]:
+    """The jobs that fill a new memory: one for each offer in force that uses it, in any coalition."""
+    jobs: list[Recall] = []
+    for coalition in core.coalitions:
+        for table in tables_in_force(coalition.holdings):
+            offer = offers.own_offer(coalition, table)
+            if offer is not None and offer.body.memory == memory:
+                data = offers.data_behind(coalition, home, offer)
+                jobs.append(Recall(data, _answered_sql(coalition, table), offer.body.least_group))
+    return jobs
+
+
+def _answered_sql(core: Core, table: str) -> list[str]:
+    """The questions about a table to which an answer has left, the oldest first."""
+    of_table = (question for question in questions(core) if question.body.table == table)
+    answered = (question.body.sql for question in of_table if versions_left(core, question))
+    return list(dict.fromkeys(reversed(list(islice(answered, RECALLED_MAX)))))
+
+
+def versions_left(core: Core, question: Asked) -> list[Made]:
+    """The versions of the answer that the asker has got, the newest first."""
+    return [made for made in own_versions(core, question) if is_copied(core, made, question.member)]
 
 
 def handed_over(core: Core, home: Home, question: Asked, made: Made) -> AnswerFrame:

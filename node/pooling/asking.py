@@ -63,9 +63,7 @@ def ask(core: Core, form: QuestionForm, defaults: Defaults) -> Asked:
     """
     offering, now = list(offers_of(core.holdings, form.table)), core.clock.now()
     if not offering:
-        raise _refused(
-            f"no site offers {form.table} yet", f"a site runs: comity offer FILE --as {form.table}"
-        )
+        raise _refused(f"no site offers {form.table}", f"a site runs: comity offer FILE --as {form.table}")
     for site in set(form.sites).difference(offering):
         raise _refused(f"{site} does not offer {form.table}; these sites do: {', '.join(offering)}")
     credential = credential_of(core, StepForm("", "", "", "", "", [], credential=form.credential), defaults)

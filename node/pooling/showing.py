@@ -26,7 +26,6 @@ from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done
 from comity.node.core.core import Core
 from comity.node.facts.questions import own_asset, own_versions, questions
-from comity.node.facts.results import is_copied
 from comity.node.facts.versions import held_version
 from comity.node.home import pool_files
 from comity.node.home.home import Home
@@ -56,6 +55,8 @@ def offered_tables(core: Core) -> list[OfferedTable]:
 
 def _offer_entry(core: Core, offer: Offered) -> OfferEntry:
     body = offer.body
+    of_site = (earlier for earlier in core.holdings.every(Offer) if earlier.member == offer.member)
+    losses = (earlier for earlier in of_site if earlier.body.forgets and earlier.body.memory == body.memory)
     return OfferEntry(
         offer=offer.id.hex(),
         site=offer.member,
@@ -65,6 +66,7 @@ def _offer_entry(core: Core, offer: Offered) -> OfferEntry:
         askers=list(body.askers),
         lacks=list(body.lacks),
         ended=why_ended(core.holdings, offer, core.clock.now()),
+        loss_accepted=max((loss.header.at for loss in losses), default=0),
     )
 
 
@@ -133,9 +135,8 @@ def question_entry(core: Core, question: Asked) -> QuestionEntry:
 def _with_answer(
     core: Core, home: Home, question: Asked, entry: QuestionEntry, failure: Standing | None
 ) -> QuestionEntry:
-    versions = list(own_versions(core, question))
-    left = [made.id.hex() for made in versions if is_copied(core, made, question.member)]
-    newest = versions[0].id.hex() if versions else ""
+    left = [made.id.hex() for made in answers.versions_left(core, question)]
+    newest = next((made.id.hex() for made in own_versions(core, question)), "")
     standing = failure or (Standing("left") if newest in left else answers.standing_of(core, home, question))
     asset = own_asset(core, question, ANSWERS)
     return replace(

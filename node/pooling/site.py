@@ -111,10 +111,19 @@ class Site:
                     failure_of(done) or f"the memory of {form.table} is whole, so there is no loss to accept"
                 )
             data = await service.call(offers.data_behind, core, self.home, offer)
+            recalls = await service.call(answers.recalls, core, self.home, offer.body.memory)
             # The record comes first: no memory begins anew without it.
             body = msgspec.structs.replace(offer.body, forgets=True)
             offer = await service.call(offers.publish, core, self.home, data.form, body)
-            done = await self._runners.do(POOL, CheckOffer(data, new_memory=True))
+            try:
+                done = await self._runners.do(POOL, CheckOffer(data, new_memory=True))
+                for recall in recalls:
+                    if failure := failure_of(await self._runners.do(POOL, recall)):
+                        raise offers.refused(f"the memory stays lost: {failure}")
+            except BaseException:
+                with trio.CancelScope(shield=True):
+                    await trio.Path(data.memory).unlink(missing_ok=True)
+                raise
         return await service.call(showing.own_offer, core, self.home, offer, done)
 
     async def check(self, service: Service, offer: Offered) -> Done:

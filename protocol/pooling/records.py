@@ -24,6 +24,8 @@ QUESTION_S_MAX: Final = 14 * 86_400
 """A question stays open so long: an officer's holiday."""
 QUESTION_CHARS_MAX: Final = 20_000
 """SQL with a list of two thousand codes. Every member keeps each question for ever."""
+NO_REASON: Final = "no reason is given"
+"""The reason in each decline of an answer."""
 LET_GO: Final = "figures_let_go"
 """The claim about an answer by which an officer lets the figures go that earlier answers hold back (`approved`)."""
 _ASSET: Final = re.compile(rf"[^/]+/({ANSWERS}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")

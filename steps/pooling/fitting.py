@@ -20,6 +20,7 @@ __all__ = ["Fitted", "as_text", "fit", "read_offered", "site_name", "without_pla
 FLOAT_MAX: Final = 1e140
 """The sum of the squares of larger numbers may be infinite."""
 _SHOWN_VALUES: Final = 5
+_SHOWN_NAMES: Final = 20
 _TRUE: Final = ("true", "t", "yes", "y", "1", "1.0")
 _FALSE: Final = ("false", "f", "no", "n", "0", "0.0")
 _TIME: Final = r"[T ]\d\d?:\d\d(:\d\d([.,]\d+)?)? ?([AP]M|Z|UTC|[+-]\d\d(:?\d\d)?)?$"
@@ -58,6 +59,8 @@ def fit(
             misfits[name] = (
                 f"The table has no single column {_wanted(name, columns)!r}:"
                 f" name yours with {_flag('column', f'{name}={yours}')}{leave_out}."
+                + f" It has {_some(table.column_names, _SHOWN_NAMES)}."
+                * (yours == "YOURS")
             )
             continue
         cells = decoded(without_views(table.select([source])).column(0))
@@ -149,9 +152,9 @@ def _listed(cells: Any, column: Column) -> Any:
     )
 
 
-def _some(values: list[str]) -> str:
-    more = f" and {len(values) - _SHOWN_VALUES} more" if values[_SHOWN_VALUES:] else ""
-    return ", ".join(repr(value[:60]) for value in values[:_SHOWN_VALUES]) + more
+def _some(values: list[str], shown: int = _SHOWN_VALUES) -> str:
+    more = f" and {len(values) - shown} more" if values[shown:] else ""
+    return ", ".join(repr(value[:60]) for value in values[:shown]) + more
 
 
 def _typed(cells: Any, column: Column) -> Any:
@@ -224,7 +227,7 @@ def _dates(texts: Any, column: Column) -> Any:
     days = pc.replace_substring_regex(days, r"^((?:19|20)\d\d)(\d\d)(\d\d)$", r"\1-\2-\3")
     days = pc.replace_substring_regex(days, r"^(\d\d?)\.(\d\d?)\.(\d{4})$", r"\3-\2-\1")
     is_date = pc.match_substring_regex(days, rf"^\d{{4}}-\d\d?-\d\d?$|{_YEAR_LAST}")
-    _require(is_date, texts, column, "dates such as 2024-01-31")
+    _require(is_date, texts, column, "dates such as 2024-01-31, with all four digits of the year")
     readings: list[Any] = []
     for order in (r"\3-\2-\1", r"\3-\1-\2"):
         ordered = pc.replace_substring_regex(days, _YEAR_LAST, order)

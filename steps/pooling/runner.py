@@ -11,6 +11,7 @@ import hashlib
 import os
 import secrets
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +34,7 @@ from comity.node.client.runner_forms import (
     Job,
     MakeAnswer,
     OfferedData,
+    Recall,
     Remember,
     RunnerSettings,
 )
@@ -51,6 +53,7 @@ from comity.steps.pooling import recording
 from comity.steps.pooling.checks import draft_answer
 from comity.steps.pooling.compiler import compile_question
 from comity.steps.pooling.fitting import read_offered
+from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.storage.disk.asset_folder import actuation_beside
@@ -92,6 +95,8 @@ class SiteRunner(Runner):
             match job:
                 case CheckOffer():
                     return self._check(job)
+                case Recall():
+                    return self._recall(job)
                 case MakeAnswer():
                     return self._answer(job)
                 case Remember():
@@ -124,15 +129,7 @@ class SiteRunner(Runner):
             self._memory(data)
             self._loaded.clear()
             Memory.create(Path(data.memory))
-        form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
-        try:
-            course = self._begun(data, replace(form, purpose=data.purpose))
-        except NodeError as exc:
-            if exc.code != "purpose_unknown":
-                raise
-            # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
-            course = self._begun(data, form)
-        table = self._table(course, data)
+        table = self._table_without_question(data)
         binary = ", ".join(name for name, measure in table.measures.items() if measure.has_two_values)
         return Done(
             misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
@@ -142,6 +139,29 @@ class SiteRunner(Runner):
             persons=table.persons,
             lacks_memory=self._memory(data) is None or table.is_unrecognised,
         )
+
+    def _table_without_question(self, data: OfferedData) -> SiteTable:
+        form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
+        try:
+            course = self._begun(data, replace(form, purpose=data.purpose))
+        except NodeError as exc:
+            if exc.code != "purpose_unknown":
+                raise
+            # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
+            course = self._begun(data, form)
+        return self._table(course, data)
+
+    def _recall(self, job: Recall) -> Done:
+        table, memory = self._table_without_question(job.data), self._memory(job.data)
+        if memory is None:
+            return Done(lacks_memory=True)
+        for sql in job.questions:
+            # The terms may have changed since the question.
+            with suppress(QuestionError):
+                plan = compile_question(sql, [job.data.terms]).plan
+                memory.hold("recalled", draft_answer(table, plan, job.least_group, memory).entry)
+                memory.commit("recalled")
+        return Done()
 
     def _answer(self, job: MakeAnswer) -> Done:
         data = job.data
@@ -272,6 +292,7 @@ class SiteRunner(Runner):
                     kept, replace(permitted, columns=[*permitted.columns, _POSITION]), met
                 )
             )
+            require_same_zeros(source, permitted)
         positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
         table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, self._memory(data))
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))

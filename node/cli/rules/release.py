@@ -14,7 +14,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import Lister, OutOption, Signer, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines
+from comity.node.cli.terminal.output import Console, show, show_lines, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
@@ -189,7 +189,12 @@ def _agree_to_all(
 def decline(
     at: Signer,
     asset: Annotated[str, argument("ASSET", "The asset.")],
-    reason: Annotated[str, option("TEXT", "Why, in one line. The other members can read it.")],
+    reason: Annotated[
+        str,
+        option(
+            "TEXT", "Why, in one line. The other members can read it. Not for an answer to a pooled query."
+        ),
+    ] = "",
     key: KeyOption = None,
     credential: CredentialOption = "",
     version: VersionOption = "",
@@ -203,13 +208,19 @@ def decline(
     from comity.attestation.machines.releasing import version_decline
     from comity.node.signing.asking import require_reason
     from comity.node.signing.hand import now
+    from comity.protocol.pooling.records import NO_REASON, is_answer
 
-    require_reason(reason)
     hand = at.hand().holding(credential)
     author = _author(at, hand, key, credential)
-    rows = chosen(
-        _versions(hand, _one_asset(hand, author, asset)), version, "", partition, ("waiting", "approved")
-    )
+    whole = _one_asset(hand, author, asset)
+    if is_answer(whole):
+        if reason:
+            tell("Your reason is not recorded, because the asker would read it.")
+        reason = NO_REASON
+    if not reason:
+        raise typer.BadParameter("say why you decline", param_hint="--reason")
+    require_reason(reason)
+    rows = chosen(_versions(hand, whole), version, "", partition, ("waiting", "approved"))
     confirm(at, rows, "Decline these copies?", yes=yes or bool(version))
     signed = (
         version_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())

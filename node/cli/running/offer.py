@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.invocation import Verbatim
-from comity.node.cli.terminal.options import DaysOption, Here, argument, number, option
+from comity.node.cli.terminal.options import DaysOption, Here, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short
@@ -22,6 +24,10 @@ if TYPE_CHECKING:
     from comity.node.client.pool_forms import OfferForm, OwnOffer, QuestionEntry
 
 SQL_SHOWN: Final = 80
+_RISK: Final = (
+    "The node no longer knows which rows were behind its earlier answers. If a few persons have come or gone since such"
+    " an answer, the asker can learn their values by asking again."
+)
 _STATES: Final = {
     "": "was not asked for",
     "unanswered": "is made when the asker asks again",
@@ -90,6 +96,7 @@ def offer(
     accept_loss: Annotated[
         str, option("TABLE", "Go on without the lost memory of earlier answers, on record.")
     ] = "",
+    yes: Annotated[bool, flag("--yes", "With --accept-loss: do not ask.")] = False,
     let_go: LetGo = "",
     key: Annotated[Path | None, option("FILE", "With --let-go: your own private key.", "--key")] = None,
     credential: Annotated[str, option("CREDENTIAL", "With --let-go: your credential.", "--credential")] = "",
@@ -112,11 +119,13 @@ def offer(
     if source:
         columns = dict(_parts("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
-        mapped = (columns, _values(value or []), without or [])
-        limits = (least_group, approval, asker or [], per_day, days)
-        _offer(at, client, OfferForm((name or Path(source).stem).lower(), file, asset, *mapped, *limits))
+        own = OfferForm(
+            (name or Path(source).stem).lower(), file, asset, columns, _values(value or []), without or []
+        )
+        strict = replace(own, least_group=least_group, approval=approval, askers=asker or [])
+        _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
-        _change(at, client, withdraw.lower(), accept_loss.lower())
+        _change(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
     elif question:
         _show(at, client, _question(client, question))
     elif let_go:
@@ -125,10 +134,10 @@ def offer(
         _list(at, client, limit)
 
 
-def _parts(flag: str, form: str, pattern: str, text: str) -> tuple[str, str]:
+def _parts(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
     parts = re.fullmatch(pattern, text, re.DOTALL)
     if parts is None:
-        raise ConfigError(f"{flag} {text}: write {form}")
+        raise ConfigError(f"{name} {text}: write {form}")
     return parts[1], parts[2]
 
 
@@ -189,17 +198,21 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
-def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str) -> None:
+def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool) -> None:
     from comity.node.client import pool_client
     from comity.node.client.pool_forms import OfferChange
 
+    if accept_loss and not yes:
+        if not at.can_ask:
+            raise ConfigError(f"nothing has changed. {_RISK} To accept that, add --yes")
+        require_yes(f"{_RISK} Accept that, on record?")
     with work("asking the node", as_json=at.as_json):
         change = OfferChange(withdraw, "withdraw") if withdraw else OfferChange(accept_loss, "accept_loss")
         offered = pool_client.change_offer(client, change)
     text = (
         f"The offer of {withdraw} is withdrawn. No further answer leaves. Askers keep the figures that they have."
         if withdraw
-        else f"The loss is on record. New answers about {accept_loss} are not compared with those from before."
+        else "The loss is on record. The new memory begins with the earlier questions, and today's rows."
     )
     show_lines(msgspec.to_builtins(offered), at.as_json, text, *offered.problems)
 
@@ -222,7 +235,7 @@ def _list(at: Here, client: NodeClient, limit: int) -> None:
                 short(asked.question),
                 minute(asked.at),
                 asked.asker,
-                asked.state or "not asked",
+                _state_in_list(asked),
                 _cut(asked.sql),
             )
             for asked in questions
@@ -234,6 +247,12 @@ def _list(at: Here, client: NodeClient, limit: int) -> None:
             out.print("`comity offer --show QUESTION` shows what has left, or why nothing has.")
 
     show(msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}), at.as_json, say)
+
+
+def _state_in_list(asked: QuestionEntry) -> str:
+    if asked.left and asked.state != "left":
+        return f"left; newer: {asked.state}"
+    return asked.state or "not asked"
 
 
 def _cut(sql: str) -> str:
@@ -264,7 +283,8 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
     def say(out: Console) -> None:
         out.print(f"{asked.asker} asked {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:")
         out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
-        out.print(": ".join(filter(None, (f"Your answer {_STATES[asked.state]}", asked.reason))))
+        answer = "An answer has left. A newer one" if asked.left and asked.state != "left" else "Your answer"
+        out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", asked.reason))))
         for version, figures in left.items():
             out.print("", f"Version {short(version)} has left:")
             if isinstance(figures, str):
@@ -277,15 +297,13 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
                     "It has no group.",
                 )
         if asked.withheld:
-            out.print("", "These figures stay here, or leave as a range:")
+            out.print("", f"In version {short(asked.answer)}, these figures stay here, or leave as a range:")
             table(out, ("GROUP", "FIGURE", "BECAUSE"), asked.withheld, "")
 
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
 
 
 def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str) -> None:
-    from dataclasses import replace
-
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.hand import now
     from comity.protocol.execution import Observation

@@ -254,4 +254,7 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
             offers,
             "No site offers it yet.",
         )
+        for offer in offered.offers:
+            if offer.loss_accepted:
+                out.print(f"{offer.site} accepted the loss of its memory at {minute(offer.loss_accepted)}.")
         out.print()

@@ -82,16 +82,17 @@ function answers(view, copy, number) {
   const as = copy.state === "waiting" && may.find((each) => each.classes.some((role) => copy.lacks.includes(role)));
   if (!as && !given.length) return null;
   const button = (answer, words, focus) => el("button", { id: `${answer}-${number}`, class: "answer", on: { click: () => { Object.assign(state, { answer, to: copy.to, said: "" }); again(focus); } } }, words);
-  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(codeName)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", "reason"))];
+  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(codeName)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", said.is_answer ? "sign" : "reason"))];
   const title = `The copy for ${copy.named}`;
   return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy, as) : buttons()));
 }
 
-function question({ shown, state, again, submit }, { to: member, named }, as) {
+function question({ said, shown, state, again, submit }, { to: member, named }, as) {
   const approves = state.answer === "approve";
   const sign = (event) => {
     event.preventDefault();
-    const reason = event.target.elements.reason?.value.trim();
+    // The asker of a pooled query would read a reason.
+    const reason = said.is_answer ? "no reason is given" : event.target.elements.reason?.value.trim();
     if (approves) submit(as, (person, at) => aboutVersion(person, shown, at, "released_to", { member }, at + HOLDS_DAYS * 86_400), "Your approval was submitted.");
     else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decline was submitted.");
   };
@@ -101,7 +102,7 @@ function question({ shown, state, again, submit }, { to: member, named }, as) {
     "form",
     { class: "sure", "aria-labelledby": "sure", on: { submit: sign } },
     el("p", { id: "sure" }, `You sign that ${named} ${approves ? "may get a" : "gets no"} copy of exactly this version.`, approves && ` The copy can be made within ${HOLDS_DAYS} days, and nobody can take it back.`, approves && !state.parts && " You have not seen its rows here."),
-    approves ? null : el("p", {}, why({ intent: shown.id })),
+    approves || said.is_answer ? null : el("p", {}, why({ intent: shown.id })),
     el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign the approval" : "Sign that you decline"), el("button", { id: "back", type: "button", on: { click: () => { state.answer = ""; again("title"); } } }, "Not now")),
   );
 }

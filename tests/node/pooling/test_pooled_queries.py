@@ -61,7 +61,7 @@ def test_a_small_group_stays_and_the_count_is_a_range(pooled):
 
 def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
     left, stayed = (
-        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("These figures stay here")
+        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("these figures stay here")
     )
     assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
 
@@ -258,6 +258,10 @@ def test_a_decline_stands(members):
     file, sql = offer(north, institute, "checked", visits(east=40)), TOTAL.format("checked")
     institute.comity("pool", sql, status=WAITS)
     assert f"let only {INSTITUTE} ask" in south.says("pool", sql, status=1)
+    with pytest.MonkeyPatch.context() as other_client:
+        other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq")
+        decline = ("release", "decline", asked(north, "checked")["answer_asset"], "--yes", *officer(north))
+        assert "would read this reason" in north.says(*decline, status=1)
     north.comity(
         "release",
         "decline",
@@ -271,6 +275,9 @@ def test_a_decline_stands(members):
     offer(north, institute, "checked", file)
     told = institute.says("pool", sql, status=WAITS)
     assert (f"{NORTH} has declined" in told, "zq" in told) == (True, False)
+    bodies = map(decode_body, north.records("study", "observation"))
+    reasons = [body.parameters["reason"] for body in bodies if body.claim == "copy_declined"]
+    assert reasons == ["no reason is given"]
 
 
 def test_two_approved_answers_are_compared_when_they_leave(members, table):

@@ -68,6 +68,14 @@ def test_the_rules_and_lists_of_a_site_hold(tmp_path):
         withdraw(north, tmp_path, 30)
         assert institute.comity("pool", PATIENTS, status=WAITS)["sites"] == {NORTH: "waits"}
 
+        numbered = tmp_path / "numbered.csv"
+        for listed, width, status in ((11, 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
+            ids = pd.DataFrame({"patient_id": [listed]})
+            make(comity.Asset("withdrawals", subject="patient_id"), ids, home=north.home, store=tmp_path)
+            visits(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(20)]).to_csv(numbered)
+            told = north.says("offer", numbered, "--as", "visits", "--without", "age", status=status)
+            assert ("other leading zeros" if status else "19 persons") in told
+
         here.change("home", [north], at_home, on("visits", REFUSED))
         told = institute.says("pool", PATIENTS, status=WAITS)
         assert (f"{NORTH} has declined" in told, "not_wanted" in told) == (True, False)
@@ -152,13 +160,17 @@ def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
         in_east = f"{PATIENTS} WHERE ward = 'east'", "--sites", NORTH
         assert patients(institute, *in_east) == (39, 42)
 
-        assert "no loss" in north.says("offer", "--accept-loss", "visits", status=1)
+        assert "no loss" in north.says("offer", "--accept-loss", "visits", "--yes", status=1)
         restore(here, north, saved)
         here.until_all(north, "study")
         assert patients(institute, *in_east) == (40, 45)
         assert "--accept-loss" in north.says("offer")
-        north.comity("offer", "--accept-loss", "visits")
-        assert patients(institute, *in_east) == (42, 42)
+        assert "can learn their values" in north.says("offer", "--accept-loss", "visits", status=2)
+        north.comity("offer", "--accept-loss", "visits", "--yes")
+        assert patients(institute, *in_east) == (39, 42)
+        offer(north, institute, "visits", visits(east=43, icu=1))
+        assert patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
+        assert f"{NORTH} accepted the loss" in institute.says("pool", "--tables")
         assert [decode_body(record).forgets for record in institute.records("study", "offer")].count(
             True
         ) == 1

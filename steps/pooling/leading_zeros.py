@@ -1,0 +1,46 @@
+"""Refuse an offered table whose ids differ from those of a list of withdrawals only in their leading zeros.
+
+Lists tell `011` from `11`. But an offered CSV file keeps its zeros, and most programs that make a list drop them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client import PermittedOutput
+from comity.protocol.errors import ConfigError
+from comity.protocol.value_obligations import WITHOUT_LISTED
+from comity.steps.permits.names import changes_of_columns
+from comity.steps.permits.replacing import persons, row_test
+from comity.steps.tables.arrow import Table, without_views
+from comity.steps.tables.pandas_types import decoded, pa, pc
+
+DIGITS_MAX: Final = 12
+"""A list holds only hashes, so each width has to be tried."""
+
+
+def require_same_zeros(table: Table, permitted: PermittedOutput) -> None:
+    """Raises: ConfigError: a list has an id that the table has only with other leading zeros."""
+    if permitted.values is None:
+        return
+    for change in changes_of_columns(table.column_names, permitted):
+        if change.code != WITHOUT_LISTED:
+            continue
+        cells = decoded(without_views(table.select([change.column])).column(0))
+        if pa.types.is_null(cells.type) or isinstance(cells.type, pa.BaseExtensionType):
+            continue
+        ids = persons(pc.unique(cells), change.column)
+        ids = ids.filter(pc.ascii_is_decimal(ids))
+        if not len(ids):
+            continue
+        stays = row_test(change, permitted.values)
+        bare = pc.ascii_ltrim(ids.filter(stays(ids)), "0")
+        for width in range(1, DIGITS_MAX + 1):
+            short = bare if width == 1 else bare.filter(pc.less(pc.binary_length(bare), width))
+            padded = pc.ascii_lpad(short, width, "0")
+            absent = padded.filter(pc.invert(pc.is_in(padded, value_set=ids)))
+            if stays(absent).false_count:
+                raise ConfigError(
+                    f"the list {change.amount} has an id that the column {change.column} has with other leading"
+                    " zeros, so that person would stay. Write the ids alike in both, as text"
+                )
