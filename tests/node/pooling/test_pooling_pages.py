@@ -1,0 +1,47 @@
+"""The terms, the rule, the scripts and the questions of `docs/pool.md` and `docs/offer.md` run as they stand."""
+
+import re
+import runpy
+import shlex
+from pathlib import Path
+
+import pytest
+
+import command_line
+from pooling import offer, study, visits
+from studies import policy, studies
+
+pytestmark = pytest.mark.slow
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+def blocks(page, language):
+    return re.findall(rf"```{language}\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+
+
+def run_script(page, member, monkeypatch):
+    monkeypatch.setenv("COMITY_HOME", str(member.home))
+    Path("script.py").write_text(blocks(page, "python")[0])
+    return runpy.run_path("script.py")
+
+
+def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (terms,), (rule,) = blocks("pool.md", "toml"), blocks("offer.md", "toml")
+    at_home = policy({"*/withdrawals": "internal"}, more=rule)
+    with studies() as here:
+        institute, north, south = study(here, policy({}, more=terms), at_home)
+        Path("withdrawals.csv").write_text("patient_id\nzq-cardiology-40\n")
+        run_script("offer.md", north, monkeypatch)
+        lacks = ("--without", "admitted", "--without", "cost")
+        offer(north, institute, "visits", visits(cardiology=41, icu=30), *lacks)
+        offer(south, institute, "visits", visits(cardiology=20, icu=4), *lacks)
+
+        first, _, proving = blocks("pool.md", "console")
+        question, *table = first.splitlines()
+        shown = command_line.comity(*shlex.split(question)[2:], "--home", institute.home).output.splitlines()
+        assert [line.split() for line in shown[:3]] == [line.split() for line in table]
+        for line in proving.splitlines():
+            command_line.comity(*shlex.split(line)[2:], *["--home", institute.home] * ("verify" not in line))
+        assert "visits_low" in Path("visits-by-sex.csv").read_text()
+        assert list(run_script("pool.md", institute, monkeypatch)["wards"].ward) == ["cardiology", "icu"]
