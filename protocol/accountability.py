@@ -10,8 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from comity.protocol.encoding import Form
-from comity.protocol.governance import Salt
-from comity.protocol.identifiers import Code, Digest, Natural, ShortText
+from comity.protocol.identifiers import Code, Digest, Natural, Salt, ShortText
 from comity.protocol.limits import RECORD_BYTES_MAX, SIGNED_NOTE_BYTES_MAX
 
 

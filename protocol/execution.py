@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.encoding import Form
-from comity.protocol.governance import ColumnName, Salt
+from comity.protocol.governance import ColumnName
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import (
     AssetId,
@@ -23,6 +23,7 @@ from comity.protocol.identifiers import (
     MemberId,
     Natural,
     PartsPerMillion,
+    Salt,
     ShortText,
     SpiffeId,
     Timestamp,

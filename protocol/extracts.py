@@ -13,8 +13,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.protocol.encoding import Form
-from comity.protocol.governance import Salt
-from comity.protocol.identifiers import sha256
+from comity.protocol.identifiers import Salt, sha256
 
 EXTRACTS: Final = "_extracts"
 ORCHESTRATOR: Final = "comity-mcp"

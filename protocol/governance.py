@@ -22,6 +22,7 @@ from comity.protocol.identifiers import (
     PartsPerMillion,
     Realm,
     Recipient,
+    Salt,
     ShortText,
     SpiffeId,
     Timestamp,
@@ -40,7 +41,6 @@ from comity.protocol.limits import (
     PATTERNS_MAX,
     POLICIES_MAX,
     RECOGNITIONS_MAX,
-    SALT_BYTES,
     SCOPES_MAX,
     STRING_BYTES_MAX,
     TERMS_MAX,
@@ -49,7 +49,6 @@ from comity.protocol.outcome import Parameter
 from comity.protocol.pooling.terms import TABLES_MAX, Terms
 from comity.protocol.ways import WAYS_MAX
 
-Salt: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
 Suite: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+-]{0,31}\Z")]
 ColumnName: TypeAlias = Annotated[str, msgspec.Meta(pattern=SHOWN, min_length=1, max_length=COLUMN_CHARS_MAX)]
 Patterns: TypeAlias = Annotated[tuple[AssetPattern, ...], msgspec.Meta(max_length=PATTERNS_MAX)]

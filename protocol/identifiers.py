@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
-from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
+from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX, SALT_BYTES
 
 DIGEST_BYTES: Final = 32
 
@@ -24,6 +24,7 @@ Digest: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_l
 
 RecordId: TypeAlias = Digest
 KeyId: TypeAlias = Digest
+Salt: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
 
 Int: TypeAlias = Annotated[int, msgspec.Meta(ge=INT_MIN, le=INT_MAX)]
 Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]

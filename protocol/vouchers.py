@@ -15,7 +15,6 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from comity.protocol.encoding import Form, encode
-from comity.protocol.governance import Salt
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import (
     AssetId,
@@ -23,6 +22,7 @@ from comity.protocol.identifiers import (
     Code,
     Digest,
     MemberId,
+    Salt,
     ShortText,
     Timestamp,
     sha256,

@@ -11,8 +11,7 @@ import msgspec
 
 from comity.protocol.encoding import Form, decode, encode
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import Salt
-from comity.protocol.identifiers import MemberId, sha256
+from comity.protocol.identifiers import MemberId, Salt, sha256
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
 

@@ -12,8 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.protocol.encoding import Form, encode
-from comity.protocol.governance import Salt
-from comity.protocol.identifiers import ClassName, Code, Digest, MemberId, ShortText, Timestamp, sha256
+from comity.protocol.identifiers import ClassName, Code, Digest, MemberId, Salt, ShortText, Timestamp, sha256
 from comity.protocol.limits import COLUMNS_MAX, MEMBERS_MAX
 from comity.protocol.pooling.terms import LeastGroup, Name, PerDay, Terms
 

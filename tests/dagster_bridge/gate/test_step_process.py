@@ -29,6 +29,7 @@ NOT_NEEDED = (
     "comity.node.client.sql",
     "comity.protocol.envelope",
     "comity.protocol.execution",
+    "comity.protocol.governance",
     "comity.steps.permits.column_copies",
     "comity.steps.storage.exchange.partner_copies",
 )
