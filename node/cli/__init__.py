@@ -15,7 +15,9 @@ def main() -> None:
     gc.set_threshold(500_000, 20, 20)
     write_any_character(sys.stdout)
     from comity.node.cli.app import app
+    from comity.node.cli.terminal.commands import skip_unnamed
 
+    skip_unnamed(app, sys.argv[1:])
     app()
 
 

@@ -11,7 +11,6 @@ from comity.node.coalition.personal_names import looking_personal
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import ClassName, Code, has_form
-from comity.protocol.toml_values import quote
 
 if TYPE_CHECKING:
     from comity.steps.pooling.proposed_terms import ProposedTable
@@ -81,6 +80,8 @@ def _proposed(name: str, path: Path, person: str) -> ProposedTable:
 
 
 def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
+    from comity.protocol.toml_values import quote
+
     settings = {"name": name, "person": table.person, "approval": approval}
     lines = [
         "",

@@ -21,7 +21,6 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import whole_pattern
-from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
@@ -104,6 +103,7 @@ def audit(
     from comity.node.audit import sources
     from comity.node.audit.continuity import earlier_report
     from comity.node.audit.question import Question
+    from comity.protocol.toml_values import date_of
 
     hand, names = at.hand(), names or bool(person)
     member, domains, now = hand.config().member, hand.domains(), sources.begun_at()

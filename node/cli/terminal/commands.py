@@ -60,6 +60,24 @@ def command(
     return add
 
 
+def skip_unnamed(group: typer.Typer, words: Sequence[str]) -> None:
+    """Leave only the name and the help of the commands that a command line does not name.
+
+    Typer would otherwise build the options of all commands at every start.
+    """
+    for listed in group.registered_commands:
+        if listed.name not in (None, *words):
+            listed.help = listed.help or inspect.getdoc(listed.callback)
+            listed.callback = _skipped
+    for below in group.registered_groups:
+        if below.typer_instance is not None:
+            skip_unnamed(below.typer_instance, words)
+
+
+def _skipped() -> None:
+    raise AssertionError("only a command that the command line names can run")
+
+
 _SHARED: Final = {
     each.__name__: (each, dict(inspect.signature(each, eval_str=True).parameters))
     for each in (Here, Signer, Lister)

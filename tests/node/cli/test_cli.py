@@ -19,6 +19,7 @@ from comity.gossip.no_peers import NoPeers
 from comity.node.cli.app import app
 from comity.node.cli.operating.node import transport_for
 from comity.node.cli.operating.node_status import _why_no_vote
+from comity.node.cli.terminal.commands import new_app, skip_unnamed
 from comity.node.home.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
 from comity.node.signing.credentials import Wish, issued
@@ -98,6 +99,22 @@ def test_examples_have_options_that_exist(words: tuple[str, ...], command: Any) 
         assert used <= own, example
 
 
+def test_only_the_named_command_gets_its_options() -> None:
+    group, below = new_app(), new_app("node")
+    group.add_typer(below)
+    for name in ("start", "stop"):
+
+        @below.command(name)
+        def act(home: str = "") -> None:
+            """Act on a node."""
+
+    skip_unnamed(group, ["node", "stop", "--json"])
+    built: Any = typer.main.get_command(group)
+    commands = built.commands["node"].commands
+    assert {name: len(listed.params) for name, listed in commands.items()} == {"start": 0, "stop": 1}
+    assert commands["start"].help == "Act on a node."
+
+
 def test_help_imports_nothing_heavy() -> None:
     """What it costs is measured in test_packaging, by what draws it: a limit in seconds is of one machine."""
     program = """
@@ -109,7 +126,7 @@ try:
 except SystemExit:
     pass
 heavy = {"cedarpy", "cryptography", "dagster", "hypercorn", "libp2p", "nacl", "starlette", "trio"}
-heavy.add("comity.node.client.forms")
+heavy |= {"comity.node.client.forms", "comity.protocol.governance"}
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(
