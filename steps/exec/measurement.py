@@ -110,9 +110,11 @@ def is_this_python(program: Path) -> bool:
     """Whether a program is the Python that runs this, so that both can import the same distributions.
 
     The folder counts, because the interpreter of an environment is a link to one that other environments use, too.
+    So does the folder above, in which Python looks for its environment. A link to a whole environment changes nothing.
     """
     here = Path(sys.executable)
-    return program.parent == here.parent and program.resolve() == here.resolve()
+    pairs = ((program, here), (program.parent, here.parent), (program.parent.parent, here.parent.parent))
+    return all(its.resolve() == own.resolve() for its, own in pairs)
 
 
 def _files(path: Path) -> Iterator[Path]:

@@ -121,7 +121,7 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     words = ["exec", "--home", bench.home, "--intent", bench.intent, "--", sys.executable, bench.work]
     done = subprocess.run(
         [Path(sys.executable).with_name("comity"), *words],
-        env=environment(PYTHONPATH=str(site)),
+        env=environment(PYTHONPATH=f"{site}:{Path(__file__).parents[3] / 'src'}"),
         capture_output=True,
         check=False,
     )
@@ -409,6 +409,16 @@ def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) ->
         file.truncate(2**42)
     with pytest.raises(ConfigError, match=r"data\.bin: name the files that are code"):
         measure_process(["sh"], tmp_path, ["."])
+
+
+@pytest.mark.parametrize(("linked", "is_same"), [("", True), ("bin", False), ("bin/python", False)])
+def test_only_a_link_to_the_whole_environment_gives_this_python(
+    tmp_path: Path, linked: str, *, is_same: bool
+) -> None:
+    link = tmp_path / "venv" / linked
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.symlink_to(Path(sys.prefix, linked))
+    assert is_this_python(tmp_path / "venv/bin/python") == is_same
 
 
 def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: Bench) -> None:
