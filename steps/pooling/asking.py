@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -166,9 +167,7 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
     table = table_for(asset, store)
     wish = Wish(sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table)
-    outcome = pooled(
-        client_of(node).within(coalition), wish, lambda *told: log.info("Comity: %s", in_words(*told))
-    )
+    outcome = pooled(client_of(node).within(coalition), wish, _log_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
     frame: pd.DataFrame = _frame(outcome.result.table)
@@ -180,6 +179,10 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         notes=list(outcome.result.notes),
     )
     return frame
+
+
+def _log_state(site: str, answer: SiteAnswer) -> None:
+    log.info("Comity: %s", in_words(site, answer))
 
 
 def _frame(table: Any) -> Any:
@@ -258,7 +261,7 @@ def _tried(client: NodeClient, wish: Wish, told: Told) -> Outcome:
             course = _begun(PatientClient(client, 0.0), wish, compiled, question, answered)
             forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
             fetched = dict(
-                zip(answered, threads.map(lambda form: pool_client.collect(client, form), forms), strict=True)
+                zip(answered, threads.map(pool_client.collect, repeat(client), forms), strict=True)
             )
         _require_all(question, fetched)
         files = {site: _verified(course, answer) for site, answer in fetched.items()}
