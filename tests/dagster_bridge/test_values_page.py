@@ -18,6 +18,7 @@ from comity.attestation.policy.rules import compile_rules
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
 from comity.node.coalition.governance_files import read_policy
+from comity.protocol.extracts import EXTRACTS
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.permits.checking import require_within, result_in
@@ -111,7 +112,11 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
 def test_a_line_becomes_the_obligation_that_the_reference_names(line: str, tmp_path: Path) -> None:
     file = tmp_path / "policy.toml"
     file.write_text(f'[[assets]]\npattern = "*/t"\ndata_class = "outgoing"\n{line}\n')
-    assert re.findall(r'@obliges\("(.*?)"\)', read_policy(file).policy.rules) == [OBLIGATIONS[line]]
+    compiled = re.findall(r'@obliges\("(.*?)"\)([^;]*)', read_policy(file).policy.rules)
+    # A line that filters rows has a second rule, for the extracts that agents and offers read.
+    is_filter = not line.startswith(("pseudonym", "generalize", "mask"))
+    expected = [(OBLIGATIONS[line], False), *([(OBLIGATIONS[line], True)] if is_filter else [])]
+    assert [(obliges, f"/{EXTRACTS}/*/t" in rule) for obliges, rule in compiled] == expected
 
 
 def test_the_page_has_every_obligation() -> None:

@@ -6,6 +6,7 @@ import functools
 import importlib
 import pkgutil
 import re
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -17,8 +18,9 @@ from comity.protocol.encoding import Form
 from comity.protocol.identifiers import SHOWN
 from comity.protocol.limits import INT_MAX, INT_MIN
 from comity.protocol.outcome import Extent, ranges_of
+from comity.protocol.pooling.terms import Column, Terms
 
-for module in pkgutil.iter_modules(protocol.__path__, "comity.protocol."):
+for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
     # Whatever else was imported: a form is there once its module is.
     importlib.import_module(module.name)
 
@@ -72,7 +74,23 @@ def of_form(form: type[Form]) -> st.SearchStrategy[Any]:
         return st.fixed_dictionaries(fields).map(
             lambda given: form(**given | {"each_version": given["each_version"] and bool(given["approvals"])})
         )
-    return st.builds(form, **fields)
+    return st.builds(_CONSISTENT.get(form, form), **fields)
+
+
+def _column(*, measure: bool, **fields: Any) -> Column:
+    is_number = fields["type"] in ("integer", "decimal", "float")
+    is_flag = len(fields["values"]) in (1, 2)
+    return Column(measure=measure and is_number and not is_flag, **fields)
+
+
+def _terms(*, columns: tuple[Column, ...], person: str | None, **fields: Any) -> Terms:
+    by_name = {column.name.casefold(): column for column in columns}
+    is_taken = (person or "").casefold() in by_name
+    return Terms(columns=tuple(by_name.values()), person=None if is_taken else person, **fields)
+
+
+_CONSISTENT: dict[type[Form], Callable[..., Form]] = {Column: _column, Terms: _terms}
+"""Builders of forms whose fields depend on each other."""
 
 
 _indices = st.sets(st.integers(0, 40), max_size=8)
@@ -102,7 +120,12 @@ def _of_type(info: mi.Type) -> st.SearchStrategy[Any]:
         case mi.TupleType():
             return st.tuples(*(_of_type(item) for item in info.item_types))
         case mi.DictType():
-            return st.dictionaries(_of_type(info.key_type), _of_type(info.value_type), max_size=SMALL)
+            return st.dictionaries(
+                _of_type(info.key_type),
+                _of_type(info.value_type),
+                min_size=info.min_length or 0,
+                max_size=SMALL,
+            )
         case mi.UnionType():
             return st.one_of(*(_of_type(t) for t in info.types if not isinstance(t, mi.NoneType)))
         case mi.StructType():

@@ -27,6 +27,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Final, Literal, TypeAlias
 
+import pandas as pd
 import trio
 
 import comity
@@ -212,13 +213,16 @@ def _forms(schema: Any, schemas: Any, given: str, known: Surface | None = None) 
 
 
 def _kinds(schema: Any) -> set[str]:
-    """Words about a schema: `text`, `null`, `StepForm`, `[]text` for a list and `{}text` for a map."""
+    """Words about a schema: `text`, `StepForm`, `[]text` for a list, `[0]text` for a tuple, `{}text` for a map."""
     if "$ref" in schema:
         return {schema["$ref"].rpartition("/")[2]}
     if "anyOf" in schema:
         return set[str]().union(*map(_kinds, schema["anyOf"]))
     if "enum" in schema:
         return {f"'{value}'" for value in schema["enum"]}
+    if "prefixItems" in schema:
+        places = enumerate(schema["prefixItems"])
+        return {f"[{place}]{word}" for place, item in places for word in _kinds(item)}
     if "items" in schema:
         return {f"[]{word}" for word in _kinds(schema["items"])}
     if isinstance(schema.get("additionalProperties"), dict):
@@ -342,7 +346,10 @@ def _given(value: Any) -> Any:
         return value
     # The types of parameters may be known to type checkers alone.
     said = getattr(value, "__annotations__", {}).get("return")
-    return eval(said, value.__globals__) if isinstance(said, str) else said  # noqa: S307  written in our own source
+    if not isinstance(said, str):
+        return said
+    # Comity imports pandas only when it makes a frame.
+    return eval(said, value.__globals__, {"pd": pd})  # noqa: S307  written in our own source
 
 
 def _members(of: Any) -> set[str]:

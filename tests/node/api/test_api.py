@@ -115,6 +115,10 @@ BRIDGE = [
     ("POST", "/v1/keys"),
     ("POST", "/v1/deletions"),
     ("GET", "/v1/out-of-date"),
+    ("GET", "/v1/offered-tables"),
+    ("POST", "/v1/questions"),
+    ("POST", "/v1/site-answers"),
+    ("POST", "/v1/pooled"),
 ]
 READER = [
     ("GET", path)
@@ -174,11 +178,13 @@ OPERATOR = [
         "code/files",
         "intents/withdrawals",
         "invitations",
+        "offers",
+        "offer-changes",
         "proposals",
         "proposals/withdrawals",
     )
 ]
-OPERATOR.append(("GET", "/v1/withheld"))
+OPERATOR += [("GET", f"/v1/{name}") for name in ("withheld", "offers", "questions", f"figures/{'0' * 64}")]
 FORMS = {
     "/v1/steps": step("patients"),
     "/v1/explanations": step("patients"),
@@ -219,6 +225,11 @@ FORMS = {
     "/v1/subject-indexes": {},
     "/v1/keys": {},
     "/v1/deletions": {},
+    "/v1/questions": {},
+    "/v1/site-answers": {},
+    "/v1/pooled": {},
+    "/v1/offers": {},
+    "/v1/offer-changes": {},
     "/v1/sealed-versions": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),

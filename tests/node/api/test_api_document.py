@@ -71,6 +71,11 @@ NEVER_SOUND = {
         "policy-trials/explanations",
         "invitations",
         "looks",
+        "offers",
+        "offer-changes",
+        "questions",
+        "site-answers",
+        "pooled",
         "proposals",
         "proposals/withdrawals",
         "publications",
@@ -79,8 +84,8 @@ NEVER_SOUND = {
         "verifications",
         "verifications/withdrawals",
     )
-} | {"GET /v1/results/{name}"}
-"""What is made at random names no asset, start or record that is there."""
+} | {"GET /v1/results/{name}", "GET /v1/figures/{version}"}
+"""What is made at random names no asset, table, start or record that is there."""
 
 
 @dataclass
@@ -148,6 +153,7 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
         "intent": [made.intent, refused.intent],
         "decision": [made.permit, refused.intent],
         "named": ids,
+        "version": ids,
         "record": [*ids, read["coalition"]],
         "beginning": [made.intent[:8]],
         "name": [asset, made.permit, "agent/a1"],

@@ -151,7 +151,8 @@ def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "problem"), [("frame_wrong", "a release"), ("certificate_ended", "has ended"), ("other", "")]
+    ("code", "problem"),
+    [("frame_wrong", "cosigns nothing"), ("certificate_ended", "has ended"), ("other", "")],
 )
 def test_a_refusal_is_named(code: str, problem: str) -> None:
     said = peer_reply(still(World(), A), node_of(B), encode_frame(ProblemFrame(code=code))).problem
