@@ -23,7 +23,7 @@ from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.node.home.owner_files import PUBLIC, translated, write_file
-from comity.protocol.column_classes import WILDCARD, key_in_policy, keys_of
+from comity.protocol.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.identifiers import pattern_matches
@@ -60,18 +60,16 @@ rules = "policy.cedar"
 [[purposes]]
 name = "operations"
 """
-_NAMES: Final = f"""\
+_NAMES: Final = """\
 # These columns are personal in every `outgoing` asset. Add your own names, such as "diagnosis". Letter case does not
 # count, and "*email" matches each name whose last word is email: Email, contact_email, contactEmail.
 # If an earlier step renames such a column, list it below [column_classes.internal], too.
 [column_classes.outgoing]
-personal = [
-{fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")},
-]
 """
 _ENTRIES: Final = """\
 # The first entry whose pattern matches an asset applies to it. `internal` data stay in the organization, and `outgoing`
 # data leave it. One more line changes a column, such as mask = { email = "hidden" } or drop = ["notes"].
+# Put a new entry above the entries with wider patterns.
 """
 _EFFECT: Final = """
 // A message or a payment cannot be undone, so somebody has to approve the step first.
@@ -145,17 +143,19 @@ class Proposal:
     def is_outgoing(self) -> bool:
         """Whether the rules treat it as data that leave.
 
-        It needs a column to keep. An asset without a table is refused then, so a personal column has to be in sight.
+        An asset without a table is refused then, so a personal column has to be in sight.
         """
-        is_empty = self.known and len(self.arriving) == len(self.table.columns)
-        return bool(self.leaves) and not is_empty and (bool(self.arriving) or not self.table.tableless)
+        return bool(self.leaves) and (bool(self.arriving) or not self.table.tableless)
 
     @property
-    def named(self) -> list[str]:
-        """The personal columns that its own entry has to name."""
-        unusual = [name for name in self.arriving if self.is_outgoing and not _is_usual(name)]
-        names = (*unusual, *(self.personal if self.reaches else ()))
-        return [name for name in dict.fromkeys(names) if WILDCARD not in name]
+    def is_emptied(self) -> bool:
+        """Whether the rules would drop all of its columns."""
+        return self.known and len(self.arriving) == len(self.table.columns)
+
+    def named(self, listed: frozenset[bytes]) -> list[str]:
+        """The personal columns that its own entry has to name. `listed` are the keys of its data class's names."""
+        unlisted = [name for name in self.arriving if not _is_listed(name, listed)]
+        return list(dict.fromkeys(map(_as_listed, (*unlisted, *(self.personal if self.reaches else ())))))
 
     def next_run(self) -> str:
         """Say what the rules do to an asset that leaves. Empty for the others."""
@@ -166,10 +166,8 @@ class Proposal:
             return f"The next run of {asset} is refused: Comity gets no table from which to drop {columns}."
         if self.table.tableless:
             return f"Nothing is dropped from {asset}: its step gives Comity no table."
-        if not self.is_outgoing:
-            return (
-                f"Nothing is dropped from {asset}: all of its columns look personal, so none would be left."
-            )
+        if self.is_emptied:
+            return f"The next run of {asset} is refused: all of its columns look personal, so none would be left."
         if self.arriving:
             return f"The next run of {asset} drops these columns{'' if self.known else ', if it has them'}: {columns}."
         if self.known:
@@ -187,20 +185,21 @@ class Proposal:
             "next_run": self.next_run(),
         }
 
-    def entry(self) -> str:
+    def entry(self, listed: frozenset[bytes]) -> str:
         """Its entry in the policy."""
         comments = "".join(f"# {_plain(line)}\n" for line in self._why())
-        named = f"column_classes = {{ personal = [{', '.join(map(quote, self.named))}] }}\n"
+        names = self.named(listed)
+        named = f"column_classes = {{ personal = [{', '.join(map(quote, names))}] }}\n"
         data_class = "outgoing" if self.is_outgoing else "internal"
-        return comments + _entry(self.table.asset, data_class) + named * bool(self.named)
+        return comments + _entry(self.table.asset, data_class) + named * bool(names)
 
     def _why(self) -> Iterator[str]:
         if self.leaves:
             yield f"It probably leaves the organization: {self.leaves}."
         if self.leaves and self.table.tableless:
             yield 'Its step gives Comity no table to drop columns from. Such a step is refused if it is "outgoing".'
-        elif self.leaves and not self.is_outgoing:
-            yield "All of its columns look personal, so nothing would be left of it. Say who may get it."
+        elif self.is_emptied:
+            yield "All of its columns look personal, so nothing would be left of it. Mask or exempt a column."
         if self.may_leave:
             yield f'Perhaps it leaves the organization: {self.may_leave}. If so, write "outgoing".'
         for column, what in self.personal.items():
@@ -209,22 +208,44 @@ class Proposal:
             yield f"The class follows these columns to {first_of(self.reaches)}, also if SQL renames them."
 
 
-def _is_usual(name: str) -> bool:
-    """Whether the names that are personal in every outgoing asset cover a column."""
-    return not _WILDCARD_KEYS.isdisjoint(keys_of(column_spelled(name)))
+def _is_listed(column: str, listed: frozenset[bytes]) -> bool:
+    return not listed.isdisjoint(keys_of(column_spelled(column)))
+
+
+def _as_listed(column: str) -> str:
+    """A column's name in a policy. Only a wildcard can match a name that has a star."""
+    return WILDCARD + "_".join(words_in(column)[-WORDS_MAX:]) if WILDCARD in column else column
+
+
+def _unlisted(proposals: Iterable[Proposal]) -> list[str]:
+    """The names that the usual names lack to cover each column that looks personal."""
+    columns = (column for proposal in proposals for column in proposal.personal)
+    return sorted({_as_listed(column) for column in columns if not _is_listed(column, _WILDCARD_KEYS)})
+
+
+def _listed_keys(proposals: Iterable[Proposal]) -> frozenset[bytes]:
+    return _WILDCARD_KEYS.union(key_in_policy(column_spelled(name)) for name in _unlisted(proposals))
+
+
+def _personal_list(proposals: Iterable[Proposal]) -> str:
+    """The names that are personal in every outgoing asset: those of the project, and the usual ones."""
+    own = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
+    usual = fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")
+    return f"{_NAMES}personal = [\n{own}{usual},\n]\n"
 
 
 def _followed(proposals: Sequence[Proposal]) -> list[Proposal]:
     """The proposals, with the personal columns followed to the assets that leave."""
     by_asset = {each.table.asset: each for each in proposals}
     arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
+    listed = _listed_keys(proposals)
     for export in (each for each in proposals if each.leaves):
         nearest = [export, *_above(export, by_asset, stops=True)]
         names = (
             name
             for each in nearest
-            for name in each.table.columns or each.personal
-            if (name in each.personal and WILDCARD not in name) or _is_usual(name)
+            for name in each.table.columns or each.table.mentioned
+            if name in each.personal or _is_listed(name, listed if each.known else listed - _WILDCARD_KEYS)
         )
         arriving[export.table.asset] = tuple(dict.fromkeys(names))
         above = _above(export, by_asset)
@@ -270,7 +291,7 @@ def proposed_files(
         rules.append(_EFFECT)
         sentences.append('irreversible = "Somebody has to approve a step that cannot be undone."')
     entries = _entries(notable, {table.asset for table in tables}, read)
-    policy = [_POLICY, _NAMES, _ENTRIES, *entries, "\n".join([*sentences, ""])]
+    policy = [_POLICY, _personal_list(notable), _ENTRIES, *entries, "\n".join([*sentences, ""])]
     files = {TAXONOMY_FILE: TAXONOMY_TEMPLATE, RULES_FILE: "".join(rules), POLICY_FILE: "\n".join(policy)}
     return files, notable
 
@@ -278,7 +299,7 @@ def proposed_files(
 def shared_files(patterns: Iterable[str], purpose: str) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
     entries = (f'[[assets]]\npattern = {quote(each)}\ndata_class = "outgoing"\n' for each in patterns)
-    policy = [_POLICY.replace('"operations"', quote(purpose)), _NAMES, *entries]
+    policy = [_POLICY.replace('"operations"', quote(purpose)), _personal_list(()), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
         RULES_FILE: BASE_RULES + PERSONAL_RULE,
@@ -291,8 +312,9 @@ def _entries(notable: Sequence[Proposal], made: Collection[str], read: Collectio
     named, outside = {each.table.asset for each in notable}, set(read).difference(made)
     others = [*_covering(made, outside)] if made else ["**"]
     prefixes = [each for each in _EXPORTS if not any(name.startswith(f"{each}/") for name in outside)]
+    listed = _listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
-    entries = [each.entry() for each in sorted(notable, key=lambda each: not each.is_outgoing)]
+    entries = [each.entry(listed) for each in sorted(notable, key=lambda each: not each.is_outgoing)]
     entries += [
         f"# Later assets below {each}/ leave, too.\n{_entry(f'{each}/**', 'outgoing')}"
         for each in prefixes[:1]
@@ -320,17 +342,24 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
     entries, restricted = list[str](), False
+    added = list[Proposal]()
     for table in tables:
         asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
         if asset.partition("/")[2] in named or (entry is not None and _serves(entry, proposal)):
             continue
-        entries.append(proposal.entry() if proposal is not None else _entry(table.asset))
+        entries.append(proposal.entry(_WILDCARD_KEYS) if proposal is not None else _entry(table.asset))
+        added += [proposal] if proposal is not None else []
         restricted |= proposal is not None and proposal.is_outgoing
     if restricted and not any(
         each.data_class == "outgoing" and each.column_classes for each in policy.assets
     ):
-        entries.insert(0, _NAMES)
+        entries.insert(0, _personal_list(notable))
+    elif lacking := _unlisted(added):
+        entries.insert(
+            0,
+            f"# `personal` below [column_classes.outgoing] needs these names: {', '.join(map(quote, lacking))}\n",
+        )
     classes = names_in_rules(policy.rules, "data class") if restricted else frozenset[str]()
     ruled = not restricted or (
         "personal" in names_in_rules(policy.rules, "column class") and (not classes or "outgoing" in classes)
@@ -342,7 +371,8 @@ def _serves(entry: AssetRule, proposal: Proposal | None) -> bool:
     """Whether an entry with a wildcard does for an asset what its own entry would."""
     if proposal is None or entry.columns:
         return True
-    return proposal.is_outgoing and bool(entry.column_classes) and not proposal.named
+    listed = _WILDCARD_KEYS.union(key_in_policy(column.name) for column in entry.column_classes)
+    return proposal.is_outgoing and bool(entry.column_classes) and not proposal.named(listed)
 
 
 def _entry(path: str, data_class: str = "internal") -> str:

@@ -135,9 +135,13 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
         out.print(line)
     out.print(f'An asset leaves if its entry in {made["policy"]} has data_class = "outgoing".')
     out.print(
-        "It loses each column with a usual personal name, such as contact_email. That file lists the names."
+        "It loses the columns in that file's list `personal`: all named above, and usual names such as *email."
+    )
+    out.print(
+        "Comity has read only your code. Add the other personal columns of your files and databases to that list."
     )
     out.print("Its step has to return a table, such as a DataFrame. Other results are refused.")
     out.print("It also loses such a column that its own step renames. To follow a rename in an earlier step,")
     out.print("list the names below [column_classes.internal], too, and run all steps again.")
     out.print("An entry that masks such a column then has to list its columns: see docs/masking.md.")
+    out.print(f"For a first policy, edit only {made['policy']}.")

@@ -90,7 +90,7 @@ def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
     )
     assert withheld == {
         "patients": [], "exports/monthly": ["email"], "feed": ["phone"], "lake": [], "shared": ["phone"],
-        "exported_phones": [],
+        "exported_phones": ["phone"],
         "exports/totals": [],
     }  # fmt: skip
     assert [classed(names, each) for each in ("patients", "feed", "totals")] == [
@@ -138,9 +138,15 @@ def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
         made("partner_export", mentioned=("id", "cpf"), parents=("cleaned", "partner_export")),
         made("blind_export"),
     )
-    assert withheld["partner_export"] == ["cpf", "email", "has_email"]
+    assert withheld["partner_export"] == ["cpf", "email", "name", "has_email"]
     assert (classed(names, "blind_export"), withheld["blind_export"]) == ("outgoing", [])
-    assert own_names(tmp_path) == {"*/partner_export": ["cpf"]}
+    assert own_names(tmp_path) == {}
+
+
+def test_a_later_asset_names_what_the_list_of_personal_columns_needs(tmp_path: Path) -> None:
+    proposed(tmp_path)
+    entries, _ = additions(read_policy(tmp_path / "policy.toml").policy, [made("customers", "zip", "email")])
+    assert 'needs these names: "zip"\n' in entries
 
 
 def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
