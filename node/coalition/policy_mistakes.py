@@ -17,14 +17,15 @@ from comity.attestation.policy.releases import class_within
 from comity.node.client.forms import PermittedOutput
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.governance_forms import AssetEntry
-from comity.node.coalition.protections import Protections, classes_in, examples_of
+from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.rule_lines import REPLACING, Line
 from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
 from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.identifiers import pattern_within
-from comity.protocol.spelling import column_spelled
+from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.toml_document import Key, nearest
+from comity.protocol.toml_values import quote
 
 _NEAR: Final = 0.8
 """How alike a name and its misspelling are, by difflib's ratio."""
@@ -37,6 +38,8 @@ class Foreseen:
     asset: str
     columns: list[str]
     permitted: PermittedOutput
+    written: list[str]
+    """The columns of the version alone."""
 
 
 def require_known_classes(source: PolicySource, others: Sequence[Policy], in_force: Iterable[Policy]) -> None:
@@ -132,6 +135,22 @@ def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Fo
                 yield str(
                     document.error(line.key, f"no known column is {name}; did you mean {spelled[near]}?")
                 )
+    _require_classes_apply(source)
+
+
+def _require_classes_apply(source: PolicySource) -> None:
+    """Refuse an entry whose assets get another data class from an earlier entry."""
+    entries = source.policy.assets
+    for position, entry in enumerate(entries):
+        first = next(
+            (wider for wider in entries[:position] if pattern_within(entry.pattern, wider.pattern)), entry
+        )
+        if first.data_class != entry.data_class:
+            cure = "Keep one of them" if first.pattern == entry.pattern else "Move this entry up"
+            raise source.lines.document.error(
+                ("assets", position, "data_class"),
+                f"this class never applies: the earlier entry {first.pattern} matches first. {cure}",
+            )
 
 
 def _require_kept(
@@ -139,9 +158,10 @@ def _require_kept(
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
     policy, entry = source.policy, source.policy.assets[line.position]
-    dropped, listed = dropped_in(line.position), {column.name for column in entry.columns}
+    dropped, listed = dropped_in(line.position), {column.name.casefold() for column in entry.columns}
     of_class = (c.name for other in policy.assets for c in other.classed() if c.column_class in line.classes)
-    for name in sorted({*map(column_spelled, line.columns), *of_class} - listed):
+    replaced = sorted({*map(column_spelled, line.columns), *of_class})
+    for name in (name for name in replaced if name.casefold() not in listed):
         origins = [
             f"the class {given} from {other.pattern}"
             for position, other in enumerate(policy.assets)
@@ -154,17 +174,45 @@ def _require_kept(
         else:
             is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
         if is_dropped and (origins or name in line.columns):
-            cure = (
-                "List all `columns` in this entry, which ends inherited classes, or remove the class upstream"
-            )
-            more = "" if assets else ". If that is no input, start the node and materialize this asset once"
+            cure = _columns_to_write(source, line, assets, replaced)
             raise source.lines.document.error(
-                line.key, f"{name} would still be dropped, because it {cause}. {cure}{more}"
+                line.key, f"{name} would still be dropped, because it {cause}. {cure}"
             )
+
+
+def _columns_to_write(
+    source: PolicySource, line: Line, assets: Sequence[Foreseen], replaced: Sequence[str]
+) -> str:
+    """Propose the `columns` of an entry: those of its lines, and those that its versions have and may keep."""
+    beside = (other for other in source.lines if other.position == line.position and other.verb != "drop")
+    names = [name for asset in assets for name in asset.permitted.allowed(asset.written)]
+    for name in (*replaced, *(column_spelled(name) for other in beside for name in other.columns)):
+        known = [column for asset in assets for column in _matching(asset, name)]
+        names += known or (
+            [] if assets and name.startswith(WILDCARD) else [column_as_written(name).lstrip(WILDCARD)]
+        )
+
+    def class_of(name: str) -> str:
+        classes = (
+            given for entry in source.policy.assets for given in classes_in(entry, column_spelled(name))
+        )
+        return min(set(classes) - {DROPPED}, default=PLAIN)
+
+    pairs = ", ".join(f"{quote(name)} = {quote(class_of(name))}" for name in dict.fromkeys(names))
+    effect = "Only the listed columns are then written, and they inherit no class, so check each class"
+    if assets:
+        return f"Add this line to the entry: columns = {{ {pairs} }}. {effect}"
+    return (
+        f'Add this line to the entry: columns = {{ {pairs}, "OTHER" = "plain" }}.'
+        f" Repeat OTHER for each other column, and use the table's letter case. {effect}."
+        f" If no input has that class, start the node and materialize this asset once without `{line.verb}`"
+    )
+
+
+def _matching(asset: Foreseen, name: str) -> list[str]:
+    return [column for column in asset.columns if key_in_policy(name) in keys_of_name(column_spelled(column))]
 
 
 def _drops(asset: Foreseen, name: str) -> bool:
-    names = [
-        column for column in asset.columns if key_in_policy(name) in keys_of_name(column_spelled(column))
-    ]
+    names = _matching(asset, name)
     return bool(asset.permitted.withheld_keys) and asset.permitted.allowed(names) != names

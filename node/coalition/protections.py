@@ -28,6 +28,7 @@ DROPPED: Final = "dropped"
 GOVERN: Final = "govern it"
 _ANY: Final = "any-other"
 """Stands for a star in a pattern."""
+_WILDCARDS_NAMED: Final = 3
 _THRESHOLDS: Final = ("rows", "least")
 
 
@@ -130,6 +131,16 @@ class Protections:
             return True
         return any(_implies(term, wanted) for term in self.obligations)
 
+    def _drop_phrase(self, names: Sequence[str]) -> str:
+        """Name dropped columns and wildcards, and the columns that stay although such a wildcard matches them."""
+        unnamed = [name for name in names if name.startswith(WILDCARD)][_WILDCARDS_NAMED:]
+        phrase = f"drop {first_of([column_as_written(name) for name in names if name not in unnamed])}"
+        phrase += f" and {len(unnamed)} more" if unnamed else ""
+        keys = {key_in_policy(name) for name in names if name.startswith(WILDCARD)}
+        matched = dict.fromkeys(column.name for column in self.entry.classed() if keys & keys_of(column.name))
+        staying = [column_as_written(name) for name in matched if not self.drops(name)]
+        return f"{phrase}, but not {first_of(staying)}" if staying else phrase
+
     def lost_in(self, other: Protections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
         names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
@@ -137,8 +148,8 @@ class Protections:
         shown = sorted(
             (name for name in names if not other.hides(name)), key=lambda name: name.startswith(WILDCARD)
         )
-        if kept := [column_as_written(name) for name in shown if self.drops(name)]:
-            yield f"drop {first_of(kept)}"
+        if kept := [name for name in shown if self.drops(name)]:
+            yield self._drop_phrase(kept)
         else:
             yield from (
                 f"drop the columns of the class {name or 'none'}"

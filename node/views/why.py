@@ -194,6 +194,18 @@ def _is_of_others(core: Core, asked: Asked) -> bool:
     )
 
 
+def _is_published_since(core: Core, refusal: BridgeRefusal) -> bool:
+    """Whether a step was refused for unpublished rules, and the organization's policies have changed since."""
+    if set(refusal["codes"]) != {"rules_not_published"}:
+        return False
+    for own in (coalition for coalition in core.coalitions.present() if coalition.is_alone):
+        epochs = sorted(own.holdings.epochs.values(), key=lambda epoch: epoch.number)
+        earlier = [epoch.body.policies for epoch in epochs if epoch.body.started <= refusal["at"]]
+        if earlier[-1:] != [own.holdings.epoch.body.policies]:
+            return True
+    return False
+
+
 def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
@@ -202,6 +214,7 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
         told = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
+        told = [refusal for refusal in told if not _is_published_since(core, refusal)]
         if newest is None:
             return told
         held = [_as_first_told(answer, told) for answer in copies_lacking(core, newest)]

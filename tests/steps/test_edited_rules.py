@@ -15,7 +15,7 @@ from comity.node.client.forms import PolicyTexts
 from comity.node.home.config import read_config, write_config
 from comity.steps.node_access.node_place import project_policies
 from scripted import copy, make
-from studies import BASE, INSTITUTE, NORTH, REFUSED, on, policy, studies
+from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
 
 pytestmark = pytest.mark.xdist_group("edited_rules")
 FILE = Path("comity/policy.toml")
@@ -68,7 +68,10 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`$"):
         copy("patients", "partner_export", code_root=".")
     assert "drop days" in north.says("why", "partner_export", "--coalition", "home")
+    refused_at = int(time.time())
+    eventually(lambda: int(time.time()) > refused_at)
     north.comity("policy", "publish")
+    assert "not in force" not in north.says("why", "partner_export")
     assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
     FILE.write_text(POLICY)
     north.comity("policy", "publish", "--yes")

@@ -1,5 +1,6 @@
 """Rules of one line in `policy.toml`, from `comity policy publish` to the stored table."""
 
+import hashlib
 import re
 from itertools import product
 from pathlib import Path
@@ -14,6 +15,7 @@ from agents import agent, serving
 from comity.node.cli.membership.inviting import Founding
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
 from comity.node.coalition.rule_lines import PERSONAL_RULE
 from comity.node.coalition.scripted_tables import scripted_tables
 from comity.protocol.editions import Edition
@@ -233,6 +235,68 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
     north.says("policy", "publish", "comity/policy.toml")
     north.says("coalition", "join", "next.toml")
     assert exported(name) == USUAL
+    line = re.search(r"columns = {.*?}", refusal)[0]
+    line = line if has_version else line.replace("email", "Email")
+    others = ", ".join(f'"{column}" = "plain"' for column in USUAL)
+    publish(north, f"{MASK}\n" + line.replace('"OTHER" = "plain"', others), upstream, text)
+    make("patients", PEOPLE)
+    assert exported(name) == USUAL | {"Email": ["hidden"] * 6}
+
+
+def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(north):
+    columns = ("full_name", "postcode", "Straße", "PLZ *", "email", "segment")
+    files, notable = proposed_files(
+        [MadeTable("patients", columns=columns), MadeTable("export", columns=("email",))], ()
+    )
+    assert list(notable[0].personal) == list(columns[:-1])
+    write_missing(
+        Path("proposed"), {name: text.replace("operations", "study") for name, text in files.items()}
+    )
+    north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--yes")
+    make("patients", pd.DataFrame({name: [name] for name in columns}))
+    assert exported("exports/later") == {"segment": ["segment"]}
+    assert "export is refused" in notable[1].next_run()
+    with pytest.raises(comity.StepRefused):
+        make(comity.Asset("export", columns=["email"]), pd.DataFrame({"email": ["a@mail.example"]}))
+
+
+@pytest.mark.parametrize(
+    ("columns", "left_out"),
+    [
+        (
+            None,
+            (
+                "dropped (including gone, notes);"
+                " leave out the columns of the class personal (including patient_id, work_email)"
+            ),
+        ),
+        (list(PEOPLE), "leave out patient_id, work_email, gone"),
+    ],
+)
+def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
+    write(f'{MASK}\ndrop = ["gone", "notes"]', text=POLICY.replace("export", "feed"))
+    assert "now: drop patient_id, gone, notes, *email, but not email\n" in north.says(
+        "policy", "publish", "--yes"
+    )
+    exported(comity.Asset("feed", columns=columns))
+    assert north.comity("why", "feed")["answer"].endswith(
+        "with the column email masked: several rules apply."
+    )
+    first, second, *_ = north.says("why", "feed.Email").splitlines()
+    assert "was masked: policy.toml:8" in first
+    assert second.lower() == "  under the obligation: replace email by hidden"
+    north.comity("lineage", "export", "feed", "--out", "bundle")
+    north.comity("coalition", "roots", "--out", "roots.toml")
+    (target,) = command_line.comity("verify", "bundle", "--roots", "roots.toml", "--json").json["targets"]
+    assert target["sha256"] == hashlib.sha256(Path("data/feed.parquet").read_bytes()).hexdigest()
+    assert target["columns"] == "Email, Fälle 2024, ward"
+    assert target["restrictions"].lower().startswith("replace email by hidden; ")
+    assert target["restrictions"].endswith(left_out)
+    write(f'{MASK}\ndrop = ["ward"]', text=POLICY.replace("export", "feed"))
+    assert "the new rules withhold: ward\n  Materialize it again.\n" in north.says(
+        "policy", "publish", "--yes"
+    )
+    assert "was kept. A stricter policy is in force now" in north.says("why", "feed.ward")
 
 
 @pytest.mark.parametrize(
@@ -252,6 +316,11 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
         ),
         ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
         ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
+        (
+            '"*/export"',
+            '"*/**"\ndata_class = "internal"\n[[assets]]\npattern = "*/export"',
+            "10.*Move this entry up",
+        ),
     ],
 )
 def test_a_mistake_publishes_nothing(north, old, new, words):

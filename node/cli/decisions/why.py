@@ -353,11 +353,16 @@ def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
     outputs = [one for one in decided["outputs"] if one["partition"] == found["partition"]]
     output = (outputs or decided["outputs"])[0]
     declared = {name.casefold(): name for name in declared_for(each["intent"], output)}
-    if not each["column_classes"] and (found["column_stored"] or column in declared):
-        out.print("  The records give it no class other than plain.")
-    for obligation in output["obligations"]:
-        if column in (name.casefold() for name in columns_of(obligation["parameters"], [found["column"]])):
-            out.print(f"  under the obligation: {term(obligation)}")
+    obligations = [
+        obligation
+        for obligation in output["obligations"]
+        if column in map(str.casefold, columns_of(obligation["parameters"], [found["column"]]))
+    ]
+    for obligation in obligations:
+        out.print(f"  under the obligation: {term(obligation)}")
+    is_explained = bool(each["column_classes"] or obligations)
+    if not is_explained and (found["column_stored"] or column in declared):
+        out.print("  The records give it no class, such as personal.")
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
     if each["classes_withheld"] and not causes_of_classes(causes, each["classes_withheld"]):
         # This cause names no class.

@@ -6,15 +6,18 @@ that record names the columns of the table. `why_verdicts` reads the node's answ
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from comity.node.cli.decisions.why_verdicts import (
     DROPPED,
+    OUTDATED,
     Effect,
     State,
     Verdict,
     is_of_copy,
+    is_outdated,
     joined,
     verdict_on_asset,
     verdicts_of,
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
 REASONS_MAX: Final = 2
 """The number of reasons in the line. The lines below it have all of them."""
 
+_FULL_STOP: Final = re.compile(r"(?<!\.)\.(?=( \[[^]]*\])?\Z)")
+"""The end of a reason's sentence, which the id of its rule may follow."""
 _SENTENCES: Final = {
     State.REFUSED: "{} was refused",
     State.FAILED: "The step for {} failed after it was permitted",
@@ -75,7 +80,8 @@ def first_line(answers: Sequence[Reasons]) -> str:
     if found["what"] != "asset":
         return _of_steps(answers)
     if column := next((each["column"] for each in answers if each["column"]), ""):
-        return _of_column(joined(verdict_on_asset(each, of_version=True) for each in answers), column)
+        line = _of_column(joined(verdict_on_asset(each, of_version=True) for each in answers), column)
+        return f"{line.replace(f' {OUTDATED}', '')} {OUTDATED}" if any(map(is_outdated, answers)) else line
     return _of_asset(joined(map(verdict_on_asset, answers)))
 
 
@@ -110,6 +116,9 @@ def _of_asset(verdict: Verdict) -> str:
 
     name, limits = verdict.label, _limits(verdict.effects)
     reasons = [reason for each in verdict.effects for reason in each.reasons]
+    if len(set(reasons)) > REASONS_MAX:
+        # Some of the rules would seem to explain all effects.
+        reasons = ["several rules apply"]
     if verdict.state in _SENTENCES:
         said = _because(_SENTENCES[verdict.state].format(name), verdict.reasons)
     elif verdict.state in _UNWRITTEN:
@@ -206,6 +215,8 @@ def _of_column(verdict: Verdict, column: str) -> str:
 def _because(said: str, reasons: Iterable[str]) -> str:
     """End a sentence with its first reasons."""
     every = list(dict.fromkeys(reasons))
-    listed = "; ".join(every[:REASONS_MAX]) + "; and more" * (len(every) > REASONS_MAX)
-    text = f"{said}: {listed}" if listed else said
+    if len(every) > 1:
+        clauses = [_FULL_STOP.sub("", reason) for reason in every[:REASONS_MAX]]
+        return f"{said}: {'; '.join(clauses)}." + " There are more reasons." * (len(every) > REASONS_MAX)
+    text = f"{said}: {every[0]}" if any(every) else said
     return text if text.endswith((".", "]")) else f"{text}."

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     )
 
 DROPPED: Final = "dropped"
+OUTDATED: Final = "A stricter policy is in force now, so materialize it again."
 _REPLACED: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
 _ROW_FILTERS: Final = frozenset({*CONDITIONS, "min_count", "min_group_rows"})
 _FOLLOWED: Final = re.compile(r" \(class [^()]*\)\Z")
@@ -165,8 +166,8 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         verdict = Verdict(asset, label, State.STOPPED, said["at"], said["run"], reasons=(_message(said),))
     notes = list(verdict.notes)
     notes += _notes_on_version(found, verdict.state)
-    if any(mark["kind"] == "epoch" for mark in found["marks"]):
-        notes.append("A stricter policy is in force now, so materialize it again.")
+    if is_outdated(found):
+        notes.append(OUTDATED)
     if found.get("unvouched"):
         notes.append("It has no voucher in force.")
     if found["actuation"] and not found["governed"] and not any(map(_has_sources, told)):
@@ -176,6 +177,10 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         uncopied = "The answer has not left." if is_answer(asset) else "A copy for partners was withheld."
         notes.append("Partners get no further copy or key." if has_copy else uncopied)
     return replace(verdict, notes=tuple(notes))
+
+
+def is_outdated(reasons: Reasons) -> bool:
+    return any(mark["kind"] == "epoch" for mark in reasons["marks"])
 
 
 def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
@@ -290,7 +295,7 @@ def failures_of(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[st
 
 
 def _message(said: BridgeRefusal) -> str:
-    return said["message"].partition("\n")[0]
+    return said["message"].partition("\n")[0].removeprefix("Comity: ")
 
 
 def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:

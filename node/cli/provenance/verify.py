@@ -23,7 +23,6 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import Report
     from comity.attestation.bundles.roots import Roots
-    from comity.protocol.envelope import SignedRecord
 
 app = new_app()
 
@@ -126,6 +125,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
+    from comity.node.cli.provenance.verify_content import Contents
     from comity.node.home.owner_files import read_file
     from comity.protocol.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
@@ -142,13 +142,8 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
-    wanted = {target["id"] for target in report.targets}
-    contents = {
-        record.id.hex(): _content_of(record)
-        for record in decode_bundle(data).records
-        if record.id.hex() in wanted
-    }
-    targets = tuple(target | contents.get(target["id"], {}) for target in report.targets)
+    contents = Contents(decode_bundle(data).records)
+    targets = tuple(target | contents.in_words(bytes.fromhex(target["id"])) for target in report.targets)
     report = replace(report, targets=targets)
     value = {
         "verified": True,
@@ -171,29 +166,6 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     show(value, as_json, lambda out: _say_report(out, report, pinned, found))
 
 
-def _content_of(record: SignedRecord) -> dict[str, str]:
-    """The words of a version's record about its content; empty for another record."""
-    from comity.node.client.engine_types import enforced
-    from comity.node.messages.terms import obligation_form
-    from comity.protocol.execution import Actuation
-    from comity.protocol.records import decoded
-    from comity.protocol.spelling import column_as_written
-
-    made, state = decoded(record, Actuation), record.header.governance
-    if made is None or state is None:
-        return {}
-    content = made.body.content
-    is_of_file = content.bound_by is None and not content.salted and record.header.outcome == "promoted"
-    words = {
-        "seen": enforced(content, [])[1].get("seen", ""),
-        "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
-        "columns": ", ".join(map(column_as_written, content.columns)),
-        "restrictions": "; ".join(obligation_form(term).in_words() for term in state.restrictions),
-    }
-    return {name: text for name, text in words.items() if text}
-
-
-_FILE_TYPES = ("text/csv", "application/vnd.apache.parquet")
 _EARLIER_ROOTS = (
     "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
     "through the same channel as these roots, never with the bundle. Or have the bundle exported again"

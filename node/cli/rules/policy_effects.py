@@ -48,27 +48,30 @@ def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
 
 
 def say_outdated(
-    out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int, *, has_partners: bool
+    out: Console,
+    outdated: Sequence[dict[str, Any]] | None,
+    epoch: int,
+    *,
+    has_partners: bool,
+    in_force: bool = False,
 ) -> None:
     """Print what to do about assets that exist when the next epoch is in force."""
+    withholding = "the new rules withhold" if in_force else "this draft withholds"
+    when = "" if in_force else f" when epoch {epoch} is in force"
     if outdated is None:
-        out.print(
-            "The node does not answer, so nobody looked for assets with columns that this draft withholds."
-        )
+        out.print(f"The node does not answer, so nobody looked for assets with columns that {withholding}.")
         return
     for asset in outdated:
         if asset["columns"]:
+            out.print(f"{asset['asset']} holds columns that {withholding}: {', '.join(asset['columns'])}")
             out.print(
-                f"{asset['asset']} holds columns that this draft withholds: {', '.join(asset['columns'])}"
-            )
-            out.print(
-                f"  Materialize it again when epoch {epoch} is in force."
+                f"  Materialize it again{when}."
                 + " Until then, any copies at partners have them, too." * has_partners
             )
         if asset["members"]:
             out.print(
                 f"{asset['asset']} was copied for {', '.join(asset['members'])}, and this draft does not allow that."
             )
-            out.print(f"  Remove the copy when epoch {epoch} is in force.")
+            out.print(f"  Remove the copy{when}.")
     if outdated:
         out.print("`comity node doctor` then lists the remaining tasks.")

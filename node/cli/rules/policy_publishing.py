@@ -193,7 +193,8 @@ def _foreseen(
                 )
                 columns = [column_as_written(name) for version in read for name in version["columns"]]
                 permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
-                result += (Foreseen(asset, columns, permitted) for permitted in permits[:1])
+                written = [column_as_written(name) for name in versions[0]["columns"]]
+                result += (Foreseen(asset, columns, permitted, written) for permitted in permits[:1])
     return result
 
 
@@ -271,7 +272,9 @@ def _is_told_by_assets(change: dict[str, Any]) -> bool:
 
 
 def _say_published(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
-    say_outdated(out, value["outdated"], value["epoch"], has_partners=has_partners)
+    say_outdated(
+        out, value["outdated"], value["epoch"], has_partners=has_partners, in_force=value["in_force"]
+    )
     if value["in_force"]:
         out.print(
             f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."

@@ -1,0 +1,78 @@
+"""Describes the content of a version, from the records of a verified bundle alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from typing import Final
+
+from comity.attestation.judgement.claims import Readable, read_version
+from comity.node.client.engine_types import enforced
+from comity.node.client.problems import first_of
+from comity.node.messages.terms import obligation_form
+from comity.protocol.column_classes import WILDCARD, classes_withheld
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Actuation, Intent, Permit
+from comity.protocol.governance import Policy
+from comity.protocol.outcome import Obligation
+from comity.protocol.records import decoded
+from comity.protocol.spelling import column_as_written
+
+_FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
+
+
+class Contents:
+    """The versions of one bundle."""
+
+    def __init__(self, records: Iterable[SignedRecord]) -> None:
+        self._records = {record.id: record for record in records}
+        self._find = cache(self._read)
+        policies = (
+            decoded(record, Policy) for record in self._records.values() if record.header.kind == "policy"
+        )
+        self._policies = [policy.body for policy in policies if policy is not None]
+
+    def _read(self, record_id: bytes) -> Readable | None:
+        record = self._records.get(record_id)
+        return decoded(record, Actuation) or decoded(record, Intent) or decoded(record, Permit)
+
+    def in_words(self, record_id: bytes) -> dict[str, str]:
+        """The words of a version's record about its content; empty for another record."""
+        made = decoded(self._records.get(record_id), Actuation)
+        if made is None:
+            return {}
+        header, content = made.record.header, made.body.content
+        if header.governance is None:
+            return {}
+        is_of_file = content.bound_by is None and not content.salted and header.outcome == "promoted"
+        words = {
+            "seen": enforced(content, [])[1].get("seen", ""),
+            "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
+            "columns": ", ".join(map(column_as_written, content.columns)),
+            "restrictions": "; ".join(self._restrictions(made.body, header.governance.restrictions)),
+        }
+        return {name: text for name, text in words.items() if text}
+
+    def _restrictions(self, made: Actuation, terms: Sequence[Obligation]) -> Iterator[str]:
+        """A permit withholds a class by the keys of its columns. The inputs and the policies have their names."""
+        permitted = read_version(made, self._find)
+        if permitted is None:
+            yield from (obligation_form(term).in_words() for term in terms)
+            return
+        withheld = permitted.columns_withheld(self._find)
+        entries = filter(None, (policy.entry_for(made.asset) for policy in self._policies))
+        in_policy = (
+            column.name for entry in entries for column in entry.classed() if column.name[0] != WILDCARD
+        )
+        kept = set(map(str.casefold, made.content.columns))
+        names = {name.casefold(): name for name in (*in_policy, *withheld) if name.casefold() not in kept}
+        classes = {name: permitted.classes_withholding(name) for name in sorted(names.values())}
+        for term in terms:
+            columns = [
+                column_as_written(name) for name in classes if classes[name] & classes_withheld([term])
+            ]
+            yield obligation_form(term).in_words() + (f" (including {first_of(columns)})" if columns else "")
+        if others := [
+            column_as_written(name) for name in withheld if not permitted.classes_withholding(name)
+        ]:
+            yield f"leave out {first_of(others)}"
