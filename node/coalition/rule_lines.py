@@ -120,6 +120,7 @@ class Lines:
     Attributes:
         written: the rules that come before `rules`.
         by_start: the line behind each rule, by the number of the rule's first line in the policy's whole text.
+        patterns: the pattern of each rule's entry, by the rule's id.
     """
 
     document: TomlDocument
@@ -128,6 +129,7 @@ class Lines:
     rules: str = ""
     sentences: dict[str, str] = field(default_factory=dict[str, str])
     by_start: dict[int, Line] = field(default_factory=dict[int, Line])
+    patterns: dict[str, str] = field(default_factory=dict[str, str])
     warnings: list[FileWarning] = field(default_factory=list[FileWarning])
 
     def __iter__(self) -> Iterator[Line]:
@@ -172,6 +174,7 @@ class Lines:
         place = f"{Path(self.document.source).name}:{self.document.line_of(line.key)}"
         sentence = f"{place} {_VERBS[line.verb]} {first_of([*map(column_spelled, line.values)])}."
         self.sentences[rule] = sentence.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+        self.patterns[rule] = entry.pattern
         self.by_start[(self.written + self.rules).count("\n") + 2] = line
         action, asset = ("materialize", "resource") if obliges else ("include", "resource.asset")
         terms = f' @obliges("{"; ".join(obliges)}")' if obliges else ""

@@ -384,6 +384,12 @@ def test_an_error_names_its_line(line, words, tmp_path, monkeypatch):
         read_policy(write(line))
 
 
+def test_the_lint_names_a_line_only_for_its_own_entry(running, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    file = write(MASK, text=POLICY.replace("internal", "outgoing"))
+    assert [row["pattern"] for row in running.comity("policy", "lint", file)["obligations"]] == ["*/export"]
+
+
 def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
     def holds(condition, asset):
         def like(match):

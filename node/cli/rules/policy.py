@@ -151,7 +151,7 @@ def lint_policy(
     names: list[FileWarning]
     members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    compared, left_open = None, list["LeftOpen"]()
+    compared, left_open, of_lines = None, list["LeftOpen"](), dict[str, str]()
     if file.suffix == ".cedar":
         if dbt is not None:
             raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with dbt")
@@ -159,7 +159,7 @@ def lint_policy(
         problems = lint(rules, known)
     else:
         source = read_policy(file)
-        rules_path, rules = source.rules_path, source.policy.rules
+        rules_path, rules, of_lines = source.rules_path, source.policy.rules, source.lines.patterns
         known = PolicyNames.of(source.policy, published)
         names = name_warnings([file], taxonomy_file, members)
         names += misspelt_assets([file], known_assets(at))
@@ -168,7 +168,7 @@ def lint_policy(
             differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
             names, left_open = names + differences, left_open + more
         problems = source.problems(published)
-    obligations = _obligations(rules, known)
+    obligations = _obligations(rules, known, of_lines)
     errors = [problem for problem in problems if problem.severity == "error"]
     value: dict[str, Any] = {
         "file": str(rules_path),
@@ -200,11 +200,11 @@ def _say_linted(
         _say_compared(out, value["members"], value["dbt"])
 
 
-def _obligations(rules: str, names: PolicyNames) -> list[dict[str, Any]]:
+def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> list[dict[str, Any]]:
     """The obligations of rules, by the entries that they apply to, and what they count, in words."""
     from comity.attestation.policy.obligation_lint import obligations_of
 
-    return [
+    rows: list[dict[str, Any]] = [
         {
             "rule": each.written.rule.id,
             "pattern": each.entry[1].pattern if each.entry is not None else "",
@@ -214,6 +214,8 @@ def _obligations(rules: str, names: PolicyNames) -> list[dict[str, Any]]:
         }
         for each in obligations_of(rules, names)
     ]
+    # The lint cannot see that the rule of a line holds for its own entry alone.
+    return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
 
 
 def _counting(obliged: Obliged) -> str:
