@@ -301,6 +301,12 @@ class Holdings:
         before = {state.id: state for state in self._epochs[: epoch.number + 1]}
         return Governance(epoch, MappingProxyType(before), taxonomy, tuple(bundles), engine, edition)
 
+    def sentences_at(self, epoch: bytes) -> dict[str, str]:
+        """The sentences that the held policies of an epoch give their rules. No rule is compiled for that."""
+        state = self.epochs.get(epoch)
+        policies = (self._body_of(Policy, digest) for digest in (state.body.policies if state else ()))
+        return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
+
     def governing(self, epoch: Epoch) -> list[SignedRecord]:
         """The records of the taxonomy and the policies of an epoch, as far as they are held."""
         return [held.record for each in epoch.governing() if (held := self.with_body(*each)) is not None]

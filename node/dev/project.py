@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib.util
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -19,6 +20,9 @@ from comity.protocol.errors import ConfigError
 DEFINITIONS: Final = "definitions.py"
 SETTINGS_BYTES_MAX: Final = 1_048_576
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*\Z")
+_ASSIGNS_DEFINITIONS: Final = re.compile(
+    rb"^\w+ *= *(govern\(\s*)?((dg|dagster)\.)?Definitions\(", re.MULTILINE
+)
 _MODULE_KEYS: Final = {
     "dg.project.code_location_target_module": "",
     "dg.project.root_module": ".definitions",
@@ -68,13 +72,15 @@ def find_project(path: str) -> Project:
 
 
 def find_projects(folder: Path) -> Iterator[Project]:
-    """Find the code locations of a folder. A `workspace.yaml` or the settings of `dg` may name several.
+    """Find the code locations of a folder or file. A `workspace.yaml` or the settings of `dg` may name several.
 
     Raises:
         ConfigError: there are none.
     """
     folder = folder.absolute()
-    if (folder / "workspace.yaml").is_file():
+    if folder.is_file():
+        yield msgspec.structs.replace(find_project(str(folder)), directory=str(folder.parent))
+    elif (folder / "workspace.yaml").is_file():
         yield from _in_workspace(folder / "workspace.yaml")
     elif listed := _setting(folder, "dg.workspace.projects", list):
         for each in listed:
@@ -90,10 +96,22 @@ def _in_folder(folder: Path) -> Project:
     for key, ending in _MODULE_KEYS.items():
         if module := _setting(folder, key, str):
             return Project("", module + ending, (str(folder / "src"), str(folder)))
+    if (file := only_definitions_in(folder)) is not None:
+        return Project(str(file), "")
     raise NoProjectError(
         f"{folder}: no {DEFINITIONS} in it, and no pyproject.toml that names a module ([tool.dagster] module_name,"
         " or [tool.dg.project] root_module); name the file with the definitions"
     )
+
+
+def only_definitions_in(folder: Path) -> Path | None:
+    """The one Python file of a folder that assigns `Definitions` at its top level, whatever its name."""
+    files: list[Path] = []
+    for file in filter(Path.is_file, folder.glob("*.py")):
+        with suppress(OSError):
+            if _ASSIGNS_DEFINITIONS.search(file.read_bytes()):
+                files.append(file)
+    return files[0] if len(files) == 1 else None
 
 
 def _setting(folder: Path, name: str, kind: type) -> Any:

@@ -19,12 +19,15 @@ _STOPPED: Final[Mapping[str, Mode]] = {"refuse": Mode.REFUSE, "defer": Mode.DEFE
 """By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
 
 
-def causes_shown(core: Core, causes: Iterable[Cause], outcome: str = "") -> list[TermForm]:
+def causes_shown(
+    core: Core, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
+) -> list[TermForm]:
     """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
 
     Args:
         outcome: leaves out causes that did not lead to this outcome. For example, a rule that restricts is no reason
             for a refusal, unless it leaves no column.
+        epoch: that of the vote. Its rules may have had other sentences than those in force.
     """
     ranked = causes_by_mode(core, causes)
     mildest = _STOPPED.get(outcome, Mode.EXECUTE)
@@ -35,7 +38,7 @@ def causes_shown(core: Core, causes: Iterable[Cause], outcome: str = "") -> list
             mode is Mode.EXECUTE or mode.rank <= mildest.rank or (is_empty and "columns" in cause.parameters)
         )
 
-    sentences = core.sentences()
+    sentences = core.holdings.sentences_at(epoch) if epoch else core.sentences()
     return [cause_form(cause, sentences) for mode, cause in ranked if leads(mode, cause)] or [
         cause_form(cause, sentences) for _, cause in ranked
     ]

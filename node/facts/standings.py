@@ -104,9 +104,10 @@ def partner_view(core: Core, record: VerifiedRecord[Intent]) -> IntentVotes:
         tuple(Need(code="membership", parameters={"member": member}) for member in gone),
     )
     kind = decision.header.kind if decision is not None else ""
+    epoch = own.body.epoch if own is not None else b""
     return {
         "votes": {member: mode_of(newest[member]) for member in sorted(newest)},
-        "causes": with_modes(core, causes_shown(core, causes, "refuse" if kind == "refusal" else "")),
+        "causes": with_modes(core, causes_shown(core, causes, "refuse" if kind == "refusal" else "", epoch)),
         "needs": [plain_term(need_form(need)) for need in needs],
         "permit": decision.id.hex() if decision is not None and kind == "permit" else "",
         "refusal": decision.id.hex() if decision is not None and kind == "refusal" else "",

@@ -529,7 +529,7 @@ def _vote(core: Core, record: VerifiedRecord[Vote]) -> CastVote:
                 "mode": str(judgement.outcome.mode),
                 "weight": judgement.weight,
                 "live": list(judgement.live),
-                "causes": with_modes(core, causes_shown(core, judgement.outcome.causes)),
+                "causes": with_modes(core, causes_shown(core, judgement.outcome.causes, epoch=body.epoch)),
                 "needs": [plain_term(need_form(need)) for need in judgement.outcome.needs],
                 "obligations": [plain_term(obligation_form(each)) for each in judgement.outcome.obligations],
             }

@@ -456,3 +456,10 @@ def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(
     assert read_policy(founding.keep_files()).policy.assets[0].pattern == "*/export"
     Path("job.py").write_text('out = comity.Asset("export")\nwith comity.step(outputs=[out]):\n    pass')
     assert [table.asset for table in scripted_tables(Path())] == ["export"]
+
+
+def test_why_gives_an_earlier_decision_the_line_of_its_time(north):
+    publish(north, 'drop = ["gone"]')
+    exported("exports/then")
+    publish(north, 'drop = ["gone", "ward"]')
+    assert re.search(r"because policy.toml:\d+ drops gone\.", north.says("why", "exports/then"))

@@ -305,7 +305,7 @@ def export(
         console.print("Anybody who has that roots file can do the same, without a node.")
         epoch = len(bundle.epochs) - 1
         console.print(
-            f"After a change of rules, this bundle needs today's roots: comity coalition roots --epoch {epoch}"
+            f"After a change of rules, this bundle needs the earlier roots: comity coalition roots --epoch {epoch}"
         )
 
     show(value, at.as_json, say)

@@ -17,9 +17,12 @@ if TYPE_CHECKING:
     from comity.node.dev.dagster_processes import Location
 
 _SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
-"""A folder without any of these files is not read, unless somebody names it."""
+"""Files that mark the folder of a project."""
 DagsterOption = Annotated[
-    Path | None, option("DIR", "The folder of a Dagster project to propose rules for.", "--dagster")
+    Path | None,
+    option(
+        "PATH", "The folder or the definitions file of a Dagster project to propose rules for.", "--dagster"
+    ),
 ]
 
 
@@ -79,13 +82,14 @@ def propose_rules(
 def _read_project(dagster: Path | None) -> dict[str, Location]:
     """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
     from comity.node.dev.dagster_processes import Location, read_tables
-    from comity.node.dev.project import NoProjectError, find_projects, require_packages
+    from comity.node.dev.project import NoProjectError, find_projects, only_definitions_in, require_packages
 
-    if dagster is None and not any(Path(sign).exists() for sign in _SIGNS):
+    is_project = any(Path(sign).exists() for sign in _SIGNS) or only_definitions_in(Path()) is not None
+    if dagster is None and not is_project:
         return {}
     try:
-        if dagster is not None and not dagster.is_dir():
-            raise ConfigError("there is no such folder; name that of the Dagster project")
+        if dagster is not None and not dagster.exists():
+            raise ConfigError("there is no such folder or file; name that of the Dagster project")
         projects = list(find_projects(dagster or Path()))
         require_packages(webserver=False)
     except ConfigError as exc:
@@ -124,6 +128,7 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
         out.print(f"The rules were proposed from the {counted(made['assets'], 'asset')} of the project.")
     else:
         out.print("No Dagster assets and no outputs of comity.step were found here.")
+        out.print("If you have some, `comity policy template comity --dagster FILE` proposes their entries.")
     if proposals:
         rows = (
             (each["asset"], ", ".join(each["personal"]) or "-", each["leaves"] or "-") for each in proposals
@@ -135,7 +140,7 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
         out.print(line)
     out.print(f'An asset leaves if its entry in {made["policy"]} has data_class = "outgoing".')
     out.print(
-        "It loses the columns in that file's list `personal`: all named above, and usual names such as *email."
+        "It loses the columns in that file's list `personal`: those found in your code, and usual names such as *email."
     )
     out.print(
         "Comity has read only your code. Add the other personal columns of your files and databases to that list."

@@ -280,6 +280,7 @@ def _say_published(out: Console, value: dict[str, Any], *, has_partners: bool) -
             f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."
         )
         out.print("Existing data stay as they are, until you materialize them again.")
+        out.print("Comity's stores also keep earlier versions, so send a table's file, and never its folder.")
     else:
         out.print(f"Proposed to {value['coalition']}. Yet to sign: {', '.join(value['missing'])}.")
         out.print("They find it with: comity coalition proposals")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.coalition.coalition_file import read_coalition
+from comity.node.dev.project import NoProjectError, find_projects
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from command_line import Said, comity
@@ -119,3 +120,13 @@ def test_mistakes_are_told_before_anything_is_made(project: Path, tmp_path: Path
     written(project / "comity/policy.toml", 'rules = "policy.cedar"\n' + 300 * '[[purposes]]\nname = "a"\n')
     assert "purposes" in init(home, "clinic.example", status=2).errors
     assert not home.exists()
+
+
+def test_the_one_file_with_definitions_is_found_under_any_name(project):
+    written(project / "library.py", EXPORTS)
+    written(project / "script.py", "print('Definitions(')")
+    assert [location.file for location in find_projects(project)] == [str(project / "library.py")]
+    written(project / "other.py", EXPORTS)
+    with pytest.raises(NoProjectError):
+        list(find_projects(project))
+    assert [location.directory for location in find_projects(project / "other.py")] == [str(project)]
