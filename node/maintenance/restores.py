@@ -34,6 +34,9 @@ from comity.protocol.toml_values import date_of
 from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
 
+_MEMORY_LOST: Final = (
+    "The memory of earlier answers to pooled queries is lost: `comity offer` says how to go on."
+)
 _CODE_UNDONE: Final = " Earlier code reviews and persons' authorships no longer count there: sign them again."
 
 
@@ -126,7 +129,7 @@ def after_restore(home: Home) -> AfterRestore:
         _waiting_lists([each for each, _ in held], config, last, lists),
         [each for each in listed if each.state == "waits"],
         taken_back,
-        [undone_by(last), *rules, *unread],
+        [undone_by(last), *rules, *unread, *[_MEMORY_LOST] * any(home.pooling.glob("*.offer"))],
     )
 
 

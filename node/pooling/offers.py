@@ -127,7 +127,8 @@ def publish(core: Core, home: Home, form: OfferForm, body: Offer) -> Offered:
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
     offer = core.identity.author.write_verified(core.holdings.directory, body, core.clock.now())
     pool_files.keep_form(home, offer.id, form)
-    core.publish([*_withdrawals(core, form.table, "replaced"), offer.record], durable=True)
+    reason = "memory_loss_accepted" if body.forgets else "replaced"
+    core.publish([*_withdrawals(core, form.table, reason), offer.record], durable=True)
     return offer
 
 

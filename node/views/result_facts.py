@@ -66,7 +66,9 @@ def result_details(core: Core, name: str) -> ResultDetails:
         # The site's rules apply to the extract, and the only code is the question.
         del facts["Withheld or replaced"], facts["Code"]
     if is_answer(body.asset):
-        facts["Data read"].insert(0, "The table that your site offers.")
+        # An offered file has no version that could be described.
+        known = [data for data in read if data.asset]
+        facts["Data read"] = ["The table that your site offers.", *described(known, unknown)]
     return {
         "version": made.id.hex(),
         "digest": body.content.digest.hex(),

@@ -306,7 +306,7 @@ def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> N
         if answer.state != "answered"
     ]
     if causes:
-        text = f"question {question.question[:16]} has no result yet: {asking.listed(causes)}"
+        text = f"question {question.question[:16]} has no result: {asking.listed(causes)}"
         raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
 
 

@@ -55,12 +55,11 @@ def fit(
         column, source = terms.column(name), site_name(table, name, columns)
         leave_out = f", or leave the column out with {_flag('without', name)}" if column else ""
         if source is None:
-            yours = next(iter(get_close_matches(name, list[str](table.column_names), 1)), "YOURS")
+            yours = _likely_name(name, table.column_names)
             misfits[name] = (
                 f"The table has no single column {_wanted(name, columns)!r}:"
                 f" name yours with {_flag('column', f'{name}={yours}')}{leave_out}."
-                + f" It has {_some(table.column_names, _SHOWN_NAMES)}."
-                * (yours == "YOURS")
+                f" It has {_some(table.column_names, _SHOWN_NAMES)}."
             )
             continue
         cells = decoded(without_views(table.select([source])).column(0))
@@ -100,6 +99,12 @@ def as_text(cells: Any) -> Any:
 def without_placeholders(texts: Any) -> Any:
     """Texts in which `NA`, `-` and the like are missing."""
     return pc.if_else(pc.match_substring_regex(texts, rf"{NOTHING}|^(\\N|NaT)$"), None, texts)
+
+
+def _likely_name(name: str, own_names: list[str]) -> str:
+    """A wrong guess would pool another column, as `Tage` for `age`. So the first letters have to agree."""
+    alike = [own for own in own_names if own[:2].casefold() == name[:2].casefold()]
+    return next(iter(get_close_matches(name, alike, 1)), "YOURS")
 
 
 def _wanted(name: str, columns: Mapping[str, str]) -> str:

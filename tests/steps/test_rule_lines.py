@@ -460,6 +460,6 @@ def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(
 
 def test_why_gives_an_earlier_decision_the_line_of_its_time(north):
     publish(north, 'drop = ["gone"]')
-    exported("exports/then")
+    exported("export")
     publish(north, 'drop = ["gone", "ward"]')
-    assert re.search(r"because policy.toml:\d+ drops gone\.", north.says("why", "exports/then"))
+    assert re.search(r"because policy.toml:\d+ drops gone\.", north.says("why", "export"))

@@ -17,6 +17,7 @@ from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short
 from comity.node.client.problems import Refused
+from comity.node.messages.commands import for_coalition
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -283,8 +284,9 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
     def say(out: Console) -> None:
         out.print(f"{asked.asker} asked {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:")
         out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
+        reason = for_coalition(asked.reason, asked.coalition_name)
         answer = "An answer has left. A newer one" if asked.left and asked.state != "left" else "Your answer"
-        out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", asked.reason))))
+        out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", reason))))
         for version, figures in left.items():
             out.print("", f"Version {short(version)} has left:")
             if isinstance(figures, str):

@@ -177,6 +177,8 @@ def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
 
         here.change("study", members, terms("visits", more="zeros = true\n"))
         eventually(lambda: "have changed since the offer" in institute.says("pool", PATIENTS, status=None))
+        north.comity("audit", "--coalition", "study", "--out", tmp_path / "restored", status=None)
+        assert "memory loss accepted" in (tmp_path / "restored/report.html").read_text()
         for member in (institute, south):
             member.comity("audit", "--out", tmp_path / member.name)
             command_line.comity("verify", tmp_path / member.name)
