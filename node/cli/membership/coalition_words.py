@@ -252,7 +252,7 @@ def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
     if not changes:
         out.print(f"Nothing changes from epoch {before} except the signatures.")
         return
-    out.print(f"Changes from configuration version {before}: + added, - removed, ~ changed")
+    out.print(f"Changes from configuration version (epoch) {before}: + added, - removed, ~ changed")
     for each in changes:
         what = f"{_WORDS.get(each['what'], each['what'])} {each['name']}".rstrip()
         note = f" ({each['note']})" if "note" in each else ""

@@ -146,6 +146,7 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
         "Comity has read only your code. Add the other personal columns of your files and databases to that list."
     )
     out.print("Its step has to return a table, such as a DataFrame. Other results are refused.")
+    out.print("Remove calls such as to_csv from that step: a file that it writes itself keeps all columns.")
     out.print("It also loses such a column that its own step renames. To follow a rename in an earlier step,")
     out.print("list the names below [column_classes.internal], too, and run all steps again.")
     out.print("An entry that masks such a column then has to list its columns: see docs/masking.md.")
