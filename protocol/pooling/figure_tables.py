@@ -36,7 +36,7 @@ _HEADINGS: Final = {
 }
 _CAUSES: Final = {
     "threshold": "Some figures stay at {}, because too few persons are behind them, or two persons dominate them.",
-    "earlier": "Some figures are ranges or withheld because of an earlier question at {}.",
+    "earlier": "Some figures are ranges or withheld because of an earlier question at {}. Its officer can allow them.",
     "memory": "Some figures are ranges or withheld because the memory of earlier answers was lost at {}.",
 }
 
@@ -72,11 +72,25 @@ def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
             cells += (replace(shown, text=shown.text + basis) for shown in _cells(figure, column, cell))
         sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
         rows.append(
-            (*cells, FigureCell(sites), FigureCell("yes" if all(cell.exact for cell in row.cells) else "no"))
+            (
+                *cells,
+                FigureCell(sites),
+                FigureCell("yes" if all(map(_is_exact, columns, row.cells)) else "no"),
+            )
         )
     return FigureTable(
         (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
     )
+
+
+def _is_exact(column: Column | None, cell: PooledCell) -> bool:
+    """Exact counts in bins seldom give an exact median."""
+    if not cell.exact:
+        return False
+    if column is None or not isinstance(cell, PooledBins):
+        return True
+    low, high = quantile_bounds(column, cell, Fraction(1, 2))
+    return low is not None and low == high
 
 
 def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[FigureCell]:

@@ -37,7 +37,9 @@ _TYPE: Final = re.compile(
 _INSTEAD: Final = {
     **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
     **dict.fromkeys(("OVER (", "QUALIFY", "WINDOW"), "compute shares and ranks from the result"),
-    **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "ask for the totals in a second question"),
+    **dict.fromkeys(
+        ("ROLLUP (", "CUBE (", "GROUPING SETS"), "ask for the totals first, and then for the groups"
+    ),
     **dict.fromkeys(
         ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"
     ),

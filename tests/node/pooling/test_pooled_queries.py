@@ -175,6 +175,14 @@ def test_a_site_compiles_the_question_itself(members, pooled):
     )
 
 
+def test_verify_calls_no_binned_median_exact(members, pooled, tmp_path):
+    members[0].comity(
+        "pool", f"SELECT median(days) FROM {pooled[0]} WHERE ward = 'east'", "--proof", tmp_path / "proof"
+    )
+    shown = command_line.comity("verify", tmp_path / "proof", "--roots", roots(members[0])).output
+    assert "2 of 2 no" in " ".join(shown.split())
+
+
 def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
     institute, north, _ = members
     own = visits(east=20).drop(columns="age").rename(columns={"days": "Tage"}).replace({"female": "F"})
