@@ -9,11 +9,14 @@ import re
 import subprocess
 import sys
 import tomllib
+import zipfile
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 from types import ModuleType
 
 import pytest
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
 HERE = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -200,3 +203,30 @@ def test_a_file_of_uv_stays_too(bare: ModuleType, tmp_path: Path) -> None:
 def test_pip_variables_are_stronger_than_its_files(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", "https://variable.example/simple")
     assert bare.pip_settings()["index-url"] == "https://variable.example/simple"
+
+
+def test_each_requirement_has_a_tested_version_and_no_index_is_named():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lists = project["project"]["optional-dependencies"] | project["dependency-groups"]
+    text = "".join(path.read_text() for path in ROOT.glob("scripts/tested_versions/*.txt"))
+    assert "/" not in text
+    pins = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)
+    for wanted in map(Requirement, chain(project["project"]["dependencies"], *lists.values())):
+        versions = [version for name, version in pins if name == wanted.name]
+        assert list(wanted.specifier.filter(versions)), f"{wanted}: run scripts/renew-versions --keep"
+
+
+@pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
+def test_the_tested_version_is_installed_unless_the_index_lacks_it(tmp_path, tested, installed):
+    for version in "12":
+        with zipfile.ZipFile(tmp_path / f"sample-{version}-py3-none-any.whl", "w") as wheel:
+            info = f"sample-{version}.dist-info"
+            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: sample\nVersion: {version}\n")
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(f"{info}/RECORD", "")
+    (tmp_path / "pins.txt").write_text(f"sample=={tested}\n")
+    script = 'source "$0"; tested=$1; install_tested pins.txt --no-index -f "$1" --target "$1/to" --python "$2" sample'
+    command = ["bash", "-euc", script, ROOT / "scripts/_environment", tmp_path, sys.executable]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (tmp_path / "to" / f"sample-{installed}.dist-info").is_dir()
+    assert ("Resolving freely" in done.stderr) == (tested != installed)
