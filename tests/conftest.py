@@ -68,7 +68,9 @@ def compile_share(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """A run of the quick tests does not import a file that is slow as a whole."""
+    """A run of the quick tests does not import a file that is slow as a whole. Neighbours run only on request."""
+    if collection_path == ROOT / "tests/neighbours" and not os.environ.get("COMITY_NEIGHBOURS"):
+        return True
     if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
         return None
     return True if ALL_SLOW.search(collection_path.read_text(encoding="utf-8")) else None
