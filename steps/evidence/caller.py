@@ -15,8 +15,15 @@ from typing import Any, Final, cast
 
 from comity.node.client import StepForm
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.loaded_files import digest_of, is_installed
-from comity.steps.evidence.measurement import CELLS, CodeMeasurement, code_root, is_touched, measure_code
+from comity.steps.evidence.loaded_files import digest_of, is_installed, with_own_modules
+from comity.steps.evidence.measurement import (
+    CELLS,
+    CodeMeasurement,
+    code_root,
+    is_touched,
+    measure_code,
+    real_place,
+)
 from comity.steps.evidence.python_text import text_of
 from comity.steps.evidence.sources import Code, with_sources
 
@@ -25,8 +32,13 @@ _first_seen: dict[str, tuple[object, bytes]] = {}
 """By file of a loaded module: the spec under which it was loaded, and its digest when a step first saw it."""
 
 
-def measure_caller(names: Mapping[str, object], root: Path | str | None) -> CodeMeasurement | None:
+def measure_caller(
+    names: Mapping[str, object], root: Path | str | None, loaded: Iterable[str] = ()
+) -> CodeMeasurement | None:
     """Measure the code of a caller with these global names. None if it has no file and no cells, and no root is named.
+
+    Args:
+        loaded: files of modules that count even if the caller does not import them.
 
     Raises:
         ConfigError: as `measure_code`.
@@ -37,7 +49,8 @@ def measure_caller(names: Mapping[str, object], root: Path | str | None) -> Code
         cells = list(map(str, cast("list[object]", ran)))
     elif main is None and root is None:
         return None
-    return measure_code(Path(root) if root is not None else code_root(main or Path(CELLS)), cells, main)
+    code = measure_code(Path(root) if root is not None else code_root(main or Path(CELLS)), cells, main)
+    return with_own_modules(code, loaded, cells or [])
 
 
 def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
@@ -54,9 +67,15 @@ def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasureme
         while outermost.f_back is not None and outermost.f_back.f_globals is names:
             outermost = outermost.f_back
         names = {CELLS: [_described(outermost.f_code), _described(caller.f_code)]}
-    code = cast("CodeMeasurement", measure_caller(names, root))
-    _require_as_loaded(code.root)
+    code = cast("CodeMeasurement", measure_caller(names, root, _running_files(caller)))
+    _require_as_loaded(code)
     return code
+
+
+def _running_files(caller: FrameType) -> set[str]:
+    """The files of all modules and callers. Any of them may have passed a function to the step, as a DAG does."""
+    callers = [frame.f_globals for frame, _ in traceback.walk_stack(caller)]
+    return {file for names in _loaded_names() + callers if isinstance(file := names.get("__file__"), str)}
 
 
 def calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
@@ -186,12 +205,14 @@ def _constant(value: Any) -> str:
     )
 
 
-def _require_as_loaded(root: Path) -> None:
-    """Check that no loaded module below a folder was edited since an earlier step, unless it was loaded again."""
-    below = f"{root.resolve()}{os.sep}"
+def _require_as_loaded(code: CodeMeasurement) -> None:
+    """Check that no loaded module of the code was edited since an earlier step, unless it was loaded again."""
+    below = f"{code.root.resolve()}{os.sep}"
     for names in _loaded_names():
         file = names.get("__file__")
-        if not isinstance(file, str) or is_installed(file) or not os.path.realpath(file).startswith(below):
+        if not isinstance(file, str) or is_installed(file):
+            continue
+        if real_place(file) not in code.outside and not os.path.realpath(file).startswith(below):
             continue
         spec, digest = names.get("__spec__"), digest_of(file)
         spec_before, digest_before = _first_seen.get(file, (spec, digest))

@@ -1,13 +1,16 @@
-"""Measures the files of the loaded modules again after the work: packages, and code outside of the code location."""
+"""Finds the project's code outside of the code location, and measures all loaded files again after the work."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import importlib.util
 import os
 import sys
 import sysconfig
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
 
@@ -16,18 +19,26 @@ from comity.protocol.errors import ConfigError
 from comity.steps.evidence.code_files import until_changed
 from comity.steps.evidence.measurement import (
     COARSE_NS,
+    FILES_MAX,
     CodeMeasurement,
     file_digest,
     is_touched,
     measure_distributions,
     module_files,
     own_distributions,
+    real_place,
 )
+from comity.steps.evidence.python_text import FILE_BYTES_MAX, Text, text_of, text_of_cells
 from comity.steps.tables.formats import UnwritableError
 
 AGAIN_S: Final = 1.0
 """The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
 _INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+_LIBRARIES: Final = tuple(
+    f"{folder}{os.sep}"
+    for folder in (sysconfig.get_path("stdlib"), Path(os.__file__).parent, Path(__file__).parents[2])
+)
+"""The standard library, and Comity if it runs from a clone."""
 _remembered_digest: Final = until_changed(file_digest)
 
 
@@ -96,3 +107,91 @@ def digest_of(path: str) -> bytes:
         return _remembered_digest(path)
     except OSError:
         return b""
+
+
+def with_own_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[str]) -> CodeMeasurement:
+    """Add the project's modules among some loaded files, and all that the code imports, wherever they lie.
+
+    Imports are read from the text. So a module that a function imports counts before and after its first call.
+
+    Raises:
+        ConfigError: a file cannot be read, or there are too many.
+    """
+    files, inside = set[str](), code.paths()
+    try:
+        new = inside | _own_files(loaded) | _own_files(_imports(text_of_cells(cells), code.root / "cells"))
+        while new and len(files) <= FILES_MAX:
+            files |= new
+            new = {file for path in new if path.endswith(".py") for file in _imported_by(path)} - files
+    except OSError as exc:
+        raise ConfigError(f"the code that {code.root} imports cannot be measured: {exc}") from exc
+    return code.with_outside(files - inside) if files != inside else code
+
+
+def _imported_by(path: str) -> set[str]:
+    if Path(path).stat().st_size > FILE_BYTES_MAX:
+        return set()
+    return _own_files(_imports(text_of(path), Path(path)))
+
+
+def _imports(text: Text, file: Path) -> Iterator[str]:
+    """The files that a text imports. If it computes imports or changes `sys.path`, its strings are tried too."""
+    names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in text.imports}
+    is_computed, places = "*.py" in text.paths, list[str]()
+    if is_computed or "sys.path" in text.code:
+        bases = list(map(str, file.parents[:2]))
+        places = [os.path.join(base, path) for base in bases for path in sorted(text.paths)]  # noqa: PTH118
+    if is_computed:
+        names.update(path for path in text.paths if path.replace(".", "_").isidentifier())
+        yield from filter(os.path.isfile, (place for place in places if place.endswith(".py")))
+    added = list(filter(os.path.isdir, places)) if "sys.path" in text.code else []
+    for name in names:
+        parts, dots = name.strip(".").split("."), len(name) - len(name.lstrip("."))
+        if dots:
+            yield from _files_below([os.path.normpath(str(file) + "/.." * dots)], parts)
+        elif parts[0] not in ("comity", "__main__"):
+            origin, folders = _top_module(parts[0])
+            if not _is_library(origin):
+                yield from (origin, *_files_below(folders, parts[1:]), *_files_below(added, parts))
+
+
+def _top_module(name: str) -> tuple[str, list[str]]:
+    """The file of a module, and its folders if it is a package. Nothing is imported."""
+    with contextlib.suppress(AttributeError, ImportError, ValueError):
+        if name in sys.modules:
+            names = object.__getattribute__(sys.modules[name], "__dict__")
+            return str(names.get("__file__")), list(names.get("__path__") or ())
+        if spec := importlib.util.find_spec(name):
+            return spec.origin or "", list(spec.submodule_search_locations or ())
+    return "", []
+
+
+def _files_below(folders: list[str], parts: list[str]) -> Iterator[str]:
+    """The files that Python loads from some folders for the parts of a module's name."""
+    for part in parts:
+        if (spec := PathFinder.find_spec(part, folders)) is None:
+            return
+        yield spec.origin or ""
+        folders = list(spec.submodule_search_locations or ())
+
+
+def _own_files(modules: Iterable[str]) -> set[str]:
+    """The files of the modules that belong to no library. An archive stands for the modules in it."""
+    own = (
+        Path(file) for file in set(modules) if file.endswith((".py", ".pyc", ".so")) and not _is_library(file)
+    )
+    files = (file if file.is_file() else next(filter(Path.is_file, file.parents), None) for file in own)
+    return {real_place(str(file)) for file in files if file is not None}
+
+
+def _is_library(file: str) -> bool:
+    if is_installed(file) or file.startswith(_LIBRARIES):
+        return True
+    return any(file in _recorded_in(folder) for folder in map(str, sys.path) if file.startswith(f"{folder}/"))
+
+
+@functools.cache
+def _recorded_in(folder: str) -> frozenset[str]:
+    """The files that an installer has put into a folder, as with `pip install --target`."""
+    records = (record.read_text("utf-8", "replace") for record in Path(folder).glob("*.dist-info/RECORD"))
+    return frozenset(f"{folder}/{row.partition(',')[0]}" for text in records for row in text.splitlines())

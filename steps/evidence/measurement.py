@@ -10,6 +10,7 @@ import contextlib
 import functools
 import glob
 import hashlib
+import itertools
 import operator
 import os
 import platform
@@ -18,8 +19,8 @@ import sys
 import sysconfig
 import time
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -93,6 +94,29 @@ class CodeMeasurement:
     """The digests of the other files, which may be read later."""
     sources: Sequence[Callable[[], str]] = field(default=(), compare=False)
     """For each source of a step's outputs, a function that gives a file which has changed."""
+    outside: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
+    """The digests of the project's further files, such as those of `PYTHONPATH`, by their real paths."""
+    _outside_later: frozenset[str] = field(default=frozenset(), compare=False)
+    """Those of them that may be read later."""
+
+    def paths(self) -> set[str]:
+        """The files below the root that may run."""
+        root = os.path.realpath(self.root).rstrip(os.sep)
+        return {f"{root}/{name}" for name in self._loaded.union(self._later)}
+
+    def with_outside(self, paths: set[str]) -> CodeMeasurement:
+        """Add further files. The digest names no file's place, which differs between hosts."""
+        rows = _hashed(Path(os.sep), map(Path, paths | self.paths()), set())
+        digests = {os.sep + name: digest for name, digest in rows.items()}
+        named = {(_name_in_package(Path(path)), digest) for path, digest in digests.items()}
+        listed = sorted(named | {(CELLS, bytes.fromhex(self.cells))})
+        return replace(
+            self,
+            digest=_digest(CODE_DOMAIN, "modules", [[name, digest] for name, digest in listed]),
+            files=self.files + len(paths),
+            outside={path: digests[path] for path in paths},
+            _outside_later=frozenset(paths - _loaded_among(paths)),
+        )
 
     def changed(self, *, ran: bool = False) -> str:
         """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
@@ -108,6 +132,9 @@ class CodeMeasurement:
         changed = {name for name, _ in now.items() ^ self._later.items()}
         if ran and not words & (_COMPUTED | _NEW_PROCESSES):
             changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
+        for path in _loaded_among(self._outside_later) if ran else self._outside_later:
+            if self.outside[path] not in _hashed(self.root, [Path(path)], set()).values():
+                changed.add(path)
         return min(changed, default="") or self.changed_source()
 
     def changed_source(self) -> str:
@@ -140,6 +167,25 @@ def code_root(definitions: Path) -> Path:
     while (root / "__init__.py").is_file() and (root.parent / "__init__.py").is_file():
         root = root.parent
     return root
+
+
+def _name_in_package(file: Path) -> str:
+    packages = itertools.takewhile(lambda folder: (folder / "__init__.py").is_file(), file.parents)
+    return "/".join(file.parts[-1 - len(list(packages)) :])
+
+
+def _loaded_among(paths: Collection[str]) -> set[str]:
+    names = {path.rpartition(os.sep)[2] for path in paths}
+    alike = [file for file in module_files() if file.rpartition(os.sep)[2] in names] if names else []
+    return set(map(real_place, alike)).intersection(paths)
+
+
+def real_place(file: str) -> str:
+    """The path of a file, without links among its folders."""
+    folder, name = os.path.split(os.path.join(os.curdir, file))  # noqa: PTH118  # hundreds
+    return (
+        f"{(_real if folder.startswith(os.sep) else os.path.realpath)(folder).rstrip(os.sep)}{os.sep}{name}"
+    )
 
 
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:

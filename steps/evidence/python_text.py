@@ -115,6 +115,13 @@ def strings_in(text: Text, code: str) -> list[str]:
     return [text.strings[int(at)] for at in re.findall(r'"(\d+)f?"', code) if int(at) < len(text.strings)]
 
 
+def text_of_cells(cells: list[str]) -> Text:
+    """The imports of a notebook."""
+    text = Text("", code=_ASIDE.sub("", "\n".join(cells)))
+    _read_imports(text)
+    return text
+
+
 def _modules_run(words: str) -> list[str]:
     names = _RUNS_MODULE.findall(words) if "-m" in words else []
     return [name + ending for name in names for ending in ("", ".__main__")]

@@ -283,6 +283,9 @@ class Code:
                 f"{above}/src",
                 *(str(p.parent) for p in Path(folder).parents if p.name == parts[0]),
             ]
+        if not dots and not self._is_alone and "/dags/" in self.entry:
+            # Airflow puts both folders on the import path.
+            bases += [f"{self.entry.rpartition('/dags/')[0]}/{name}" for name in ("dags", "plugins")]
         places = [os.path.normpath("/".join([base, *parts])) for base in bases]
         return next(filter(self._file, places), "") or next(filter(self._entries, places), "")
 

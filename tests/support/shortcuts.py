@@ -53,6 +53,8 @@ def _pass_over_loaded_modules() -> None:
     measurement.module_files = sources.module_files = lambda: with_own(later_files())
     loaded_files.module_files = lambda: without(later_files(), loaded)
     caller._loaded_names = lambda: own_names + later_names()
+    # Earlier tests have left their modules in the process.
+    caller._running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
 
 
@@ -64,6 +66,12 @@ def _list_own_sources_once() -> None:
         return lambda path: (remembered if f"{path}/".startswith(_TESTS) else read)(path)
 
     sources._entries, sources._below = once(sources._entries), once(sources._below)
+    imported_by, clone = loaded_files._imported_by, f"{Path(_TESTS).parent}/"
+    loaded_files._imported_by = once(
+        lambda path: {
+            file for file in imported_by(path) if file.startswith(clone) or not path.startswith(_TESTS)
+        }
+    )
     code = caller.Code = once(sources.Code)
     if bridge := sys.modules.get("comity.dagster_bridge.dagster_facts.source_facts"):
         bridge.Code = code

@@ -1,0 +1,109 @@
+"""The project's own modules count as its code wherever they lie."""
+
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+
+import pytest
+
+from comity.steps.evidence.caller import measure_caller
+from comity.steps.evidence.sources import Code
+
+FILES = {
+    "plugins/zq_shaping.py": "from zq_space.inner import deep\n",
+    "plugins/zq_space/inner/__init__.py": "",
+    "plugins/zq_space/inner/deep.py": "def f():\n    from ..last import x\n",
+    "plugins/zq_space/last.py": "x = 1\n",
+    "plugins/zq_unused.py": "",
+    "plugins/zq_target.py": "",
+    "plugins/zq_target-1.dist-info/RECORD": "zq_target.py,,\n",
+    "lib/zq_added.py": "",
+}
+SHAPING = set(list(FILES)[:4])
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+@pytest.fixture
+def measure(tmp_path, monkeypatch):
+    write(tmp_path, FILES)
+    monkeypatch.syspath_prepend(tmp_path / "plugins")
+
+    def measure(text):
+        write(tmp_path, {"dags/main.py": text})
+        return measure_caller({"__file__": str(tmp_path / "dags/main.py")}, None)
+
+    return measure
+
+
+@pytest.mark.parametrize(
+    ("text", "counted"),
+    [
+        ("import json, pandas, comity, zq_target, zq_absent", set()),
+        ("def task():\n    from zq_shaping import deep", SHAPING),
+        ("name = 'zq_shaping'\nimport_module(name)", SHAPING),
+        (
+            "def task():\n    sys.path.insert(0, here.parent / 'lib')\n    import zq_added",
+            {"lib/zq_added.py"},
+        ),
+        ("runpy.run_path('../lib/zq_added.py')", {"lib/zq_added.py"}),
+    ],
+)
+def test_an_edit_counts_if_the_code_imports_the_file(measure, tmp_path, text, counted):
+    for name, content in FILES.items():
+        before = measure(text)
+        write(tmp_path, {name: content + "\n"})
+        assert (measure(text).digest != before.digest) == bool(before.changed()) == (name in counted), name
+
+
+def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
+    with zipfile.ZipFile(tmp_path / "packed.zip", "w") as archive:
+        archive.writestr("zq_packed.py", "")
+    monkeypatch.syspath_prepend(tmp_path / "packed.zip")
+    code = measure_caller({"In": ["import zq_packed"]}, tmp_path / "lib")
+    assert list(code.outside) == [str(tmp_path / "packed.zip")]
+
+
+def test_a_review_of_a_dag_covers_its_plugins(measure, tmp_path):
+    measure("import zq_shaping")
+    assert {str(tmp_path / name) for name in SHAPING} < Code(tmp_path / "dags/main.py").shared
+
+
+OPERATOR = """
+import sys
+from comity.steps.evidence.caller import measure_running
+def run(work):
+    print(measure_running(sys._getframe(), None).digest)
+    work()
+"""
+DAG = """
+import pathlib, zq_operator
+def work():
+    import zq_shaping
+zq_operator.run(work)
+zq_operator.run(work)
+pathlib.Path(__file__).write_text(pathlib.Path(__file__).read_text() + "#")
+zq_operator.run(work)
+"""
+
+
+@pytest.mark.slow
+def test_the_digest_stays_between_tries_and_places_until_a_caller_is_edited(tmp_path):
+    def digest(folder):
+        path = f"{folder}/plugins:{folder}/operators:{os.environ.get('PYTHONPATH', '')}"
+        command, variables = [sys.executable, folder / "dags/main.py"], os.environ | {"PYTHONPATH": path}
+        ended = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+        assert "main.py was changed after this process had loaded it" in ended.stderr
+        first, second = ended.stdout.split()
+        assert first == second
+        return first
+
+    write(tmp_path / "a", FILES | {"operators/zq_operator.py": OPERATOR, "dags/main.py": DAG})
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    assert digest(tmp_path / "a") == digest(tmp_path / "b") != digest(tmp_path / "a")
