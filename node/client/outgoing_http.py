@@ -119,6 +119,8 @@ class _Tunnel(http.client.HTTPSConnection):
 
     def __init__(self, host: str, port: int, timeout_s: float, proxy: Proxy | None) -> None:
         self._secure = ssl.create_default_context()
+        # Python 3.13 sets this flag, which rejects the trusted roots of some inspecting proxies for their form.
+        self._secure.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._proxy = proxy
         super().__init__(host, port, timeout=timeout_s, context=self._secure)
 

@@ -166,12 +166,19 @@ class Provider:
             raise ProviderError("the provider has sent no ID token")
         if config.login_everybody or person.subject in config.login_subjects:
             return
+        pointers: Any = claims.get("_claim_names")
         if config.login_groups and config.login_groups_claim not in claims and found.userinfo_endpoint:
             bearer = {"Authorization": f"Bearer {tokens.access_token}"}
             claims = _ask(found.userinfo_endpoint, dict[str, Any], bearer)
             if claims.get("sub") != person.subject:
                 raise ProviderError("the provider's user information is about another subject")
         held: Any = claims.get(config.login_groups_claim)
+        is_elsewhere = held is None and isinstance(pointers, dict) and config.login_groups_claim in pointers
+        if config.login_groups and is_elsewhere:
+            raise NotAllowedError(
+                f"the provider has left out the groups of the subject {person.subject!r:.260}, as Entra does above 200"
+                " groups: have it send only the groups that are assigned to this application"
+            )
         if not any(each == held or (isinstance(held, list) and each in held) for each in config.login_groups):
             raise NotAllowedError(
                 f"the settings of this node do not let the subject {person.subject!r:.260} in"

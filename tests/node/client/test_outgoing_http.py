@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import http.server
+import ssl
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -114,3 +115,16 @@ def test_a_proxy_that_refuses_is_named() -> None:
     refused = pytest.raises(OSError, match="the proxy answers 407 Proxy Authentication Required")
     with proxy({}, refuses=407) as mine, through(mine.url), refused:
         greeted("https://dagster.example")
+
+
+def test_certificates_are_checked_alike_under_every_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    usual = context.verify_flags
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(ssl, "create_default_context", lambda: context)
+    route_to(urlsplit("https://127.0.0.1"), 1)
+    assert (context.verify_flags, context.verify_mode, context.check_hostname) == (
+        usual,
+        ssl.CERT_REQUIRED,
+        True,
+    )

@@ -170,6 +170,15 @@ async def test_only_people_whom_the_settings_name_get_in(small: SmallProvider, m
             assert (session is not None) == gets_in, (changes, small.claims, user)
 
 
+async def test_a_person_in_too_many_groups_is_told_why(small: SmallProvider, mock_clock: MockClock) -> None:
+    small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
+    async with desk(small, mock_clock) as here:
+        with pytest.raises(Refused, match="has left out the groups"):
+            await here.log_in()
+        small.user |= {"groups": ["officers"]}
+        assert await here.log_in()
+
+
 def test_the_request_suits_the_provider(small: SmallProvider) -> None:
     provider = Provider(Path(), settings(small.issuer))
     assert "scope=openid+profile+offline_access" in provider.login_url({})
