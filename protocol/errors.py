@@ -14,9 +14,11 @@ class ComityError(Exception):
 
     Attributes:
         of_lines: whether a line break in the message begins a line. Elsewhere a record may have written it.
+        retryable: whether the same call may pass later, as after an outage.
     """
 
     of_lines: ClassVar[bool] = False
+    retryable: bool = False
 
 
 class DecodeError(ComityError):
@@ -46,9 +48,13 @@ class LocalProtocolError(ComityError):
 class TransportError(ComityError):
     """The network failed. The error says nothing about any record; trying again may help."""
 
+    retryable = True
+
 
 class DeviceError(ComityError):
     """The token or the command that holds a key is gone, fails, or is too slow. Trying again may help."""
+
+    retryable = True
 
 
 class StoreError(ComityError):

@@ -45,9 +45,11 @@ class GovernanceFailure(dg.Failure):
 
     Attributes:
         local: whether the step's own process has refused it. The node does not know of the refusal yet.
+        retryable: whether the same step may pass later, as after an approval or an outage.
     """
 
     local = False
+    retryable = False
 
 
 def shorten_trace(failure: GovernanceFailure) -> None:
@@ -142,7 +144,7 @@ def failure_of(error: errors.StepError) -> GovernanceFailure:
     failure = _FAILURES[type(error)](
         description=f"Comity: {error}", metadata=metadata, allow_retries=may_help
     )
-    failure.local = error.is_local
+    failure.local, failure.retryable = error.is_local, error.retryable
     return failure
 
 

@@ -63,6 +63,8 @@ class OrchestratorError(ComityError):
 class OrchestratorUnreachableError(OrchestratorError):
     """Dagster's webserver does not answer at all."""
 
+    retryable = True
+
 
 @dataclass(frozen=True, slots=True)
 class Place:

@@ -10,6 +10,9 @@ import msgspec
 from comity.node.client.problems import Problem
 from comity.protocol.errors import ComityError
 
+_PASSING: Final = ("permit_expired", "permit_used", "restore_unconfirmed", "slot_taken", "voted_twice")
+"""Codes of denials that a later attempt, with its new permit, need not meet."""
+
 
 class NodeError(ComityError):
     """The node gave no usable answer.
@@ -20,12 +23,14 @@ class NodeError(ComityError):
     """
 
     default_code = "node_error"
+    retryable = True
 
     def __init__(self, message: str, *, code: str = "", hint: str = "") -> None:
         super().__init__(f"{message} ({hint})" if hint else message)
         self.code = code or self.default_code
         self.message = message
         self.hint = hint
+        self.retryable |= self.code in _PASSING
 
 
 class NodeUnreachableError(NodeError):
@@ -54,6 +59,7 @@ class NodeCertificateError(NodeError):
     """The certificate at the node's address is not valid for it, so nothing was sent. Trying again does not help."""
 
     default_code = "node_certificate"
+    retryable = False
 
 
 class TokenWrongError(NodeError):
@@ -66,6 +72,7 @@ class RoleForbiddenError(NodeError):
     """The node knows the token, but its role may not do this."""
 
     default_code = "role_forbidden"
+    retryable = False
 
 
 class NotAMemberError(NodeError):
@@ -84,18 +91,21 @@ class NotFoundError(NodeError):
     """The node does not hold it."""
 
     default_code = "not_found"
+    retryable = False
 
 
 class FormInvalidError(NodeError):
     """The node could not read the request: the versions differ, or a value is out of bounds."""
 
     default_code = "form_invalid"
+    retryable = False
 
 
 class NotPermittedError(NodeError):
     """The request conflicts with a decision. Codes are `permit_expired`, `permit_used`, `adverse_held` and others."""
 
     default_code = "not_permitted"
+    retryable = False
 
 
 class NodeFaultError(NodeError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Generator, Mapping, Sequence
 from typing import Final
 
@@ -15,13 +16,26 @@ from comity.node.client import (
     TermForm,
 )
 from comity.protocol.errors import ComityError, ConfigError
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
-from comity.steps.storage.duckdb.connection import DatabaseBusyError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import UnwritableError
 
 DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
+_PASSING: Final = (
+    "context_drifted",
+    "epoch_unknown",
+    "intent_expired",
+    "permit_expired",
+    "restore_unconfirmed",
+    "writer_offline",
+)
+"""Causes of refusals that a later attempt need not meet."""
+_OUTAGES: Final = (
+    errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
+    errno.ETIMEDOUT,
+)  # fmt: skip
+"""A disk is full, a network file system is away, or another process holds a lock."""
 
 
 class StepError(ComityError):
@@ -62,9 +76,11 @@ class StepError(ComityError):
         return "unavailable"
 
     @property
-    def retryable(self) -> bool:
+    def retryable(self) -> bool:  # type: ignore[override]
         """Whether the same step may pass later, as after an approval, or an outage of the node or a database."""
-        return self.outcome != "refuse" or "restore_unconfirmed" in self.codes
+        if self.node_error is not None:
+            return self.node_error.retryable or any(map(_may_pass, self.causes))
+        return self.outcome != "refuse" or any(map(_may_pass, self.causes))
 
     @property
     def codes(self) -> list[str]:
@@ -85,8 +101,8 @@ class StepError(ComityError):
 class StepRefused(StepError):
     """The step is not permitted. Asking again at once changes nothing.
 
-    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore. If a
-    database is down or locked, the outcome is `unavailable`. In both cases, `retryable` is true.
+    `retryable` is true if the cause is temporary: a restore is not confirmed yet, or code, an input or an output was
+    replaced during the step. It is also true if a store is down, full or locked. The outcome is then `unavailable`.
     """
 
     @property
@@ -118,6 +134,20 @@ class NodeUnavailable(StepError):
     """The node gave no answer. That says nothing about the step, so a retry may help."""
 
 
+def _may_pass(cause: TermForm) -> bool:
+    if cause.code == "lineage_of_another":
+        # The store has another generation: the input was replaced, or its copy has not arrived yet.
+        return "found" in cause.parameters
+    return cause.code in _PASSING
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether an error of a store, or the error that it reports, may pass by itself."""
+    if isinstance(error, ComityError):
+        return error.retryable or _is_outage(error.__cause__)
+    return isinstance(error, OSError) and error.errno in _OUTAGES
+
+
 def missing(message: str, asset: str) -> InputMissing:
     """The error for an input whose file is missing."""
     return InputMissing(message, [TermForm("file_missing", {"asset": asset})], is_local=False)
@@ -126,8 +156,7 @@ def missing(message: str, asset: str) -> InputMissing:
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
-    is_unavailable = isinstance(error, (EngineUnavailableError, DatabaseBusyError))
-    details = {"outcome": "unavailable"} if is_unavailable else {}
+    details = {"outcome": "unavailable"} if _is_outage(error) else {}
     # The node does not get the words of an engine.
     return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 

@@ -60,6 +60,8 @@ class EngineFailedError(FileError):
 class EngineUnavailableError(EngineFailedError):
     """An engine is down, locked or out of resources, so a retry may help."""
 
+    retryable = True
+
 
 @dataclass(frozen=True, slots=True)
 class Computed:

@@ -61,6 +61,8 @@ _turns: Final[dict[Path, threading.Lock]] = {}
 class DatabaseBusyError(FileError):
     """The database is in use by another process, thread or connection."""
 
+    retryable = True
+
 
 def require_duckdb() -> Any:
     """Import the `duckdb` library.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import importlib
 import json
+import os
 import pickle
 import signal
 import subprocess
@@ -76,6 +78,32 @@ def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
     caught(comity.InputMissing, copy, "own/never_made", "released")
     caught(comity.InputMissing, copy, "patients", "released", store="elsewhere")
     caught(comity.NodeUnavailable, make, "free", home=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
+)
+def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
+    def work():
+        with comity.step(inputs=["own/source"], outputs=["own/target"]) as step:
+            make(replaced, patients().head(1))
+            step.write("own/target", step.read("own/source"))
+
+    make("own/source")
+    assert caught(getattr(comity, kind), work).retryable
+
+
+@pytest.mark.parametrize("number", [errno.ESTALE, errno.EACCES])
+def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    def work():
+        with comity.step(outputs=["own/unwritten"]) as step, monkeypatch.context() as patch:
+            patch.setattr(os, "fsync", fail)
+            step.write("own/unwritten", patients())
+
+    assert caught(comity.WriteRefused, work).retryable == (number == errno.ESTALE)
 
 
 def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):

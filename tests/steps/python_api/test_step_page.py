@@ -1,7 +1,11 @@
 """The examples of `docs/python.md`, under the rules that it has Comity propose."""
 
+import re
+from types import SimpleNamespace
+
 import pandas as pd
 
+import comity
 from scripted import blocks, clinic_of_the_page
 
 
@@ -20,3 +24,11 @@ def test_the_examples_of_the_page_run_as_printed(capsys, monkeypatch, tmp_path):
     namespace["database"].close()
     for task in tasks:
         compile(task, "task", "exec")
+
+
+def test_the_condition_for_prefect_needs_no_result_that_an_async_task_would_have_to_await():
+    namespace = {}
+    exec(re.search(r"def is_retryable.*\n.*", blocks("python")[-1])[0], namespace)  # noqa: S102  the page's own
+    errors = [comity.StepRefused(""), comity.ConfigError(""), comity.StepDeferred(""), OSError()]
+    answers = [namespace["is_retryable"](None, None, SimpleNamespace(data=error)) for error in errors]
+    assert answers == [False, False, True, True]
