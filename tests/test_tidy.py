@@ -239,7 +239,7 @@ def test_nobody_is_told_to_install_comity_from_an_index() -> None:
         ROOT / "README.md",
         *(ROOT / "docs").rglob("*.md"),
     ]
-    told = re.compile(r"(?<![/\w])comity\[|install ['\"]?comity\b")
+    told = re.compile(r"(?:(?<![/\w])comity(?=\[)|install ['\"]?comity\b)(?!\[\w+\] @ git\+)")
     found = [
         path for path in (*python_files(*ROOMS), *pages) if told.search(path.read_text(encoding="utf-8"))
     ]

@@ -157,7 +157,7 @@ def _imports(text: Text, file: Path) -> Iterator[str]:
 
 def _top_module(name: str) -> tuple[str, list[str]]:
     """The file of a module, and its folders if it is a package. Nothing is imported."""
-    with contextlib.suppress(AttributeError, ImportError, ValueError):
+    with contextlib.suppress(AttributeError, ImportError, TypeError, ValueError):
         if name in sys.modules:
             names = object.__getattribute__(sys.modules[name], "__dict__")
             return str(names.get("__file__")), list(names.get("__path__") or ())

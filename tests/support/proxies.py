@@ -127,7 +127,7 @@ def secure(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
     return file
 
 
-def certificate_for(place: Path, *names: str) -> Path:
+def certificate_for(place: Path, *names: str, critical: bool = True) -> Path:
     """A file with a key, and a certificate that it has signed for these names and addresses."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
@@ -144,7 +144,7 @@ def certificate_for(place: Path, *names: str) -> Path:
         .not_valid_before(now - timedelta(days=1))
         .not_valid_after(now + timedelta(days=1))
         .add_extension(x509.SubjectAlternativeName(listed), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=critical)
         .sign(key, hashes.SHA256())
     )
     file = place / "server.pem"

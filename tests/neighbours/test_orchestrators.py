@@ -1,0 +1,218 @@
+"""The recipes of `docs/python.md` under Airflow's scheduler and Prefect's server."""
+
+import contextlib
+import fcntl
+import socket
+import subprocess
+
+import pandas as pd
+import pytest
+
+from comity.node.dev.processes import end_processes, environment, start_process
+from neighbours import python_environment
+from ports import free_ports
+from scripted import blocks, make, running_clinic
+from studies import officer
+from waiting import Wait
+
+pytestmark = pytest.mark.xdist_group("orchestrators")
+
+PACKAGES = {
+    # Its servers need packages of their time.
+    "airflow-3.0": [
+        "apache-airflow==3.0.0",
+        "fastapi==0.115.12",
+        "cadwyn==5.3.3",
+        "pydantic==2.11.5",
+        "httpx==0.27.0",
+        "structlog<25.4",
+        "uvicorn<0.35",
+        "svcs<25.2",
+        "cryptography<46",
+    ],
+    "airflow-3.3": ["apache-airflow==3.3.*"],
+    "prefect-3.9": ["prefect==3.9.*"],
+}
+OUTPUTS = {
+    "restricted": "released",
+    "deferred": "own/approved",
+    "refused": "own/refused",
+    "locked": "own/locked",
+}
+OUTPUTS |= {"misconfigured": "own/misconfigured"}
+PLUGIN = """
+import contextlib, os
+
+def shape(table):
+    return table.assign(edition=1)
+
+@contextlib.contextmanager
+def noted(name):
+    with open(f"{os.environ['HOME']}/{name}.tries", "a") as file:
+        try:
+            yield
+        except Exception as error:
+            print(type(error).__name__, getattr(error, "intent", ""), file=file)
+            raise
+        print("done", file=file)
+"""
+HEAD = """
+import os, comity, duckdb
+from shaping import noted, shape
+LOCKED = comity.Asset("own/locked", table=comity.Table("t", lambda: duckdb.connect(os.environ["HOME"] + "/w.duckdb")))
+"""
+DAG = """
+import datetime
+from airflow.sdk import DAG
+
+with DAG("exports", schedule="@once", start_date=datetime.datetime(2025, 1, 1), default_args={"retry_delay": 3}):
+    @task(trigger_rule="all_done")
+    def end():
+        with noted("end"): ...
+
+    [restricted(), deferred(), refused(), locked(), misconfigured()] >> end()
+"""
+FLOW = """
+from prefect import flow
+
+@flow(persist_result=True)
+def exports():
+    restricted()
+    for work in (restricted, refused, misconfigured, deferred, locked, refused_async):
+        work.submit().wait()
+    with noted("end"): ...
+
+exports()
+"""
+
+
+def task(recipe, name, output):
+    """The manual's task with another output and shorter waits. It notes how each try ends."""
+    text = recipe.replace("def export", f"def {name}").replace("partner_export", output)
+    text = text.replace("with comity", f"with noted({name!r}), comity").replace("seconds=300", "seconds=2")
+    text = text.replace(" run=", f" wait_max_s={-1 if name == 'misconfigured' else 2}, run=")
+    table = 'comity.Query("select 1 as n")' if name == "locked" else 'shape(step.read("patients"))'
+    return text.replace('["own/locked"]', "[LOCKED]").replace('step.read("patients")', table)
+
+
+class Site:
+    """An orchestrator's folder and processes."""
+
+    def __init__(self, name, folder, clinic):
+        self.name, self.folder, self.children = name, folder, []
+        self.programs = python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
+        (self.port,) = free_ports(1)
+        self.variables = environment(
+            HOME=str(folder),
+            COMITY_HOME=str(clinic.node.home),
+            COMITY_STORE=str(folder / "data"),
+            DO_NOT_TRACK="1",
+            PYTHONDONTWRITEBYTECODE="",
+        )
+        self.variables["PATH"] = f"{self.programs}:{self.variables['PATH']}"
+
+    def run(self, *words):
+        subprocess.run(words, env=self.variables, cwd=self.folder, check=True, timeout=300)
+
+    def start(self, *words):
+        log = self.folder / f"process-{len(self.children)}.log"
+        self.children.append(start_process(words[0], words, log, self.variables, cwd=self.folder))
+
+    def serve(self, *words):
+        self.start(*words, "--host", "127.0.0.1", "--port", str(self.port))
+        wait = Wait(120)
+        while True:
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
+                return
+            assert self.children[-1].process.poll() is None, f"see the logs in {self.folder}"
+            wait.pause()
+
+    def tries(self, name, at_least=1):
+        file, wait = self.folder / f"{name}.tries", Wait(150)
+        file.touch()
+        while len(lines := file.read_text().splitlines()) < at_least:
+            wait.pause(f"{name} has only the tries {lines}: see the logs in {self.folder}")
+        return [line.split() for line in lines]
+
+    def endings(self, name):
+        return [words[0] for words in self.tries(name)]
+
+    def write_code(self, recipe, rest):
+        tasks = "".join(task(recipe, name, output) for name, output in OUTPUTS.items())
+        for name, text in {"plugins/shaping.py": PLUGIN, "dags/exports.py": HEAD + tasks + rest}.items():
+            (self.folder / name).parent.mkdir()
+            (self.folder / name).write_text(text)
+
+
+def start_airflow(site):
+    site.write_code(blocks("python")[-2], DAG)
+    site.variables |= {
+        "AIRFLOW_HOME": str(site.folder),
+        "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{site.port}",
+        "AIRFLOW__API_AUTH__JWT_SECRET": "made-up-" * 8,
+        "AIRFLOW__CORE__DAGS_ARE_PAUSED_AT_CREATION": "false",
+        "AIRFLOW__CORE__EXECUTION_API_SERVER_URL": f"http://127.0.0.1:{site.port}/execution/",
+        "AIRFLOW__CORE__HOSTNAME_CALLABLE": "socket.gethostname",
+        "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+        "AIRFLOW__CORE__PARALLELISM": "2",
+    }
+    site.run("airflow", "db", "migrate")
+    site.serve("airflow", "api-server", "--workers", "1")
+    site.start("airflow", "dag-processor")
+    # The server of logs would listen on all addresses.
+    site.start("airflow", "scheduler", "--skip-serve-logs")
+
+
+def start_prefect(site):
+    recipe = blocks("python")[-1]
+    asynchronous = task(recipe.replace("def export", "async def export"), "refused_async", "own/refused")
+    site.write_code(recipe, asynchronous + FLOW)
+    site.variables |= {
+        "PREFECT_API_URL": f"http://127.0.0.1:{site.port}/api",
+        "PREFECT_CLOUD_ENABLE_ORCHESTRATION_TELEMETRY": "false",
+        "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
+        "PREFECT_SERVER_UI_ENABLED": "false",
+        "PYTHONPATH": str(site.folder / "plugins"),
+    }
+    site.serve("prefect", "server", "start", "--no-services")
+    site.start("python", "dags/exports.py")
+
+
+@pytest.fixture(scope="module", params=PACKAGES)
+def site(request, tmp_path_factory):
+    """A finished run. The officer has approved after two tries, and a database was locked for at least one."""
+    with running_clinic() as clinic, contextlib.ExitStack() as stack:
+        site = Site(request.param, tmp_path_factory.mktemp(request.param), clinic)
+        stack.callback(end_processes, site.children)
+        make("patients", home=clinic.node.home, store=site.folder / "data")
+        approve = officer(clinic.node, clinic.coalition)
+        site.run("python", "-c", "import duckdb; duckdb.connect('w.duckdb').close()")
+        with (site.folder / "w.duckdb").open("r+b") as database:
+            fcntl.lockf(database, fcntl.LOCK_EX)
+            (start_airflow if "airflow" in site.name else start_prefect)(site)
+            approve(site.tries("deferred", 2)[0][1])
+            site.tries("locked")
+        site.tries("end")
+        yield site
+
+
+def test_a_task_is_restricted_and_never_served_from_a_cache(site):
+    assert list(pd.read_parquet(site.folder / "data/released.parquet")) == ["days", "edition"]
+    assert site.endings("restricted") == ["done"] * (2 if "prefect" in site.name else 1)
+
+
+def test_a_deferred_task_goes_on_after_the_approval(site):
+    *waits, last = site.endings("deferred")
+    assert (set(waits), last) == ({"StepDeferred"}, "done")
+
+
+def test_a_refusal_or_a_wrong_option_is_not_retried(site):
+    assert site.endings("refused") == ["StepRefused"]
+    assert site.endings("misconfigured") == ["ConfigError"]
+    if "prefect" in site.name:
+        assert site.endings("refused_async") == ["StepRefused"]
+
+
+def test_an_outage_is_retried(site):
+    *outages, last = site.endings("locked")
+    assert (set(outages), last) == ({"WriteRefused"}, "done")

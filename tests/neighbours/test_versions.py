@@ -1,0 +1,92 @@
+"""Python 3.13, and the lowest versions that `pyproject.toml` allows: the demo, and a proxy that inspects HTTPS."""
+
+import subprocess
+import tomllib
+
+import pytest
+
+from comity.node.dev.processes import end_processes, environment, start_process
+from login_providers import small_provider
+from neighbours import ROOT, python_environment
+from ports import free_ports
+from proxies import certificate_for
+from waiting import Wait
+
+pytestmark = pytest.mark.xdist_group("versions")
+
+HOST = "login.example"
+LOG_IN = f"""
+from pathlib import Path
+from comity.node.home.config import Config
+from comity.node.home.login_provider import Provider
+login = dict(login_issuer="https://{HOST}", login_client_id="comity", login_groups=("officers",))
+config = Config("clinic.example", "spiffe://clinic.example/node/n1", page_listen="127.0.0.1:8410", **login)
+print(Provider(Path(), config).log_in("code", "0" * 43, "http://127.0.0.1:8410/login", "code").subject)
+"""
+
+
+def python(version):
+    command = ["bash", "-c", 'source scripts/_environment; find_python; echo "$python"']
+    variables = environment(COMITY_PYTHON=version)
+    search = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
+    return search.stdout.strip() or pytest.skip(f"install Python {version}")
+
+
+@pytest.fixture(scope="module", params=["python-3.13", "lowest"])
+def programs(request):
+    if request.param == "lowest":
+        # The demo seals an asset. The oldest Airflow runs with the lowest `cryptography`.
+        version, choice = "3.11", ("--resolution", "lowest-direct", "cryptography>=50")
+    else:
+        version, choice = "3.13", ("--constraint", "scripts/tested_versions/comity.txt")
+    # With the ranges among the arguments, an edit of one makes the environment anew.
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    ranges = [*project["dependencies"], *extras["node"], *extras["dagster"]]
+    return python_environment(
+        request.param, *choice, *ranges, "-e", ".[node,dagster]", python=python(version)
+    )
+
+
+def test_the_demo_observes_every_claim(programs, tmp_path):
+    command = [programs / "python", "-P", "-m", "demo_short"]
+    variables = environment(PYTHONPATH=str(ROOT / "scripts"), PYTHONDONTWRITEBYTECODE="")
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=400)
+
+
+@pytest.fixture(scope="module")
+def inspecting_proxy(tmp_path_factory):
+    """The address and the root of mitmproxy. It sends every request to a login provider on the loopback."""
+    folder, (port,) = tmp_path_factory.mktemp("proxy"), free_ports(1)
+    program = python_environment("mitmproxy", "mitmproxy==12.3.1", python=python("3.13")) / "mitmdump"
+    root = certificate_for(folder, "proxy.example", critical=False).rename(folder / "mitmproxy-ca.pem")
+    with small_provider() as provider:
+        options = [
+            f"confdir={folder}",
+            "connection_strategy=lazy",
+            "upstream_cert=false",
+            f"listen_port={port}",
+        ]
+        options += ["listen_host=127.0.0.1", f"map_remote=|^https?://[^/]+|{provider.issuer}"]
+        provider.issuer = f"https://{HOST}"
+        command = [program, *(f"--set={option}" for option in options)]
+        log, wait = folder / "log", Wait(60)
+        child = start_process("mitmdump", command, log, environment(PYTHONUNBUFFERED="1"))
+        try:
+            while "listening" not in log.read_text():
+                wait.pause(log.read_text())
+            yield f"http://127.0.0.1:{port}", root
+        finally:
+            end_processes([child])
+
+
+def test_a_login_passes_an_inspecting_proxy_only_if_its_root_is_trusted(programs, inspecting_proxy):
+    address, root = inspecting_proxy
+
+    def log_in(**variables):
+        command, variables = [programs / "python", "-Pc", LOG_IN], {"HTTPS_PROXY": address, **variables}
+        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    assert "CERTIFICATE_VERIFY_FAILED" in log_in().stderr
+    trusting = log_in(SSL_CERT_FILE=str(root))
+    assert trusting.stdout == "anna\n", trusting.stderr
