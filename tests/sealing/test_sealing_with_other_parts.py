@@ -24,7 +24,7 @@ from comity.node.home.home import Home
 from comity.protocol.editions import Edition
 from comity.protocol.sealing import MAGIC
 from ports import free_ports
-from s3_server import bucket, s3_server
+from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, Study, in_clear, keys_for, sealed_study, table
 from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, founding_in, on, policy, restore, studies
@@ -114,11 +114,14 @@ def test_a_bucket_is_sealed_in_place_and_read_by_a_partner(here):
             found = [each for each in objects.find("sealed") if not each.endswith(".comity")]
             return [objects.cat(each).startswith(MAGIC) for each in found]
 
+        set_versioning(options, "sealed")
         ours = study.of(study.north, **shared)
         make("released", table(), **ours)
         assert set(sealed()) == {False}
         here.change("study", [study.north, study.institute], SEALED)
         assert study.north.comity("key", "seal", shared["exchange"])["changed"]
+        # One sidecar and its ciphertext are all that is left.
+        assert sorted(data.startswith(MAGIC) for data in all_contents(options, "sealed")) == [False, True]
         assert set(sealed()) == {True}
         assert study.pool(**study.of(study.institute, **shared)).equals(table())
         make("released", table(2), **ours)

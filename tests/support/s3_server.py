@@ -51,3 +51,20 @@ def bucket(options: dict[str, Any], name: str) -> Store:
     files: Any = fsspec.filesystem("s3", use_listings_cache=False, **options)
     files.mkdir(name)
     return Store(f"s3://{name}/study", options)
+
+
+def client(options: dict[str, Any]) -> Any:
+    return fsspec.filesystem("s3", use_listings_cache=False, **options)
+
+
+def set_versioning(options: dict[str, Any], name: str, status: str = "Enabled") -> None:
+    client(options).call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration={"Status": status})
+
+
+def all_contents(options: dict[str, Any], name: str) -> list[bytes]:
+    """The bytes of each object version in a bucket."""
+    files = client(options)
+    versions = files.call_s3("list_object_versions", Bucket=name).get("Versions", ())
+    return [
+        files.cat_file(f"{name}/{entry['Key']}", entry["VersionId"], 0, entry["Size"]) for entry in versions
+    ]

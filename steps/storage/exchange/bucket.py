@@ -43,6 +43,20 @@ _PLAIN_ENDPOINT: Final = re.compile(r"https?://[A-Za-z0-9.\-\[\]:]+/?")
 """An endpoint of a host and a port."""
 _SHORT: Final = 4
 """Characters of an option's value that is too short to be a key."""
+_FILE_SERVERS: Final = frozenset({"file", "ftp", "hdfs", "sftp", "smb", "ssh", "webhdfs"})
+"""Protocols whose files have no object versions, like those of a shared folder."""
+_NO_ANSWER: Final = re.compile(
+    r"(Connection|Timeout|HTTPClient|IncompleteRead|ClientPayload|ServiceRequest|ServiceResponse)Error$"
+)
+"""The classes by which Python, botocore, aiohttp and Azure report a lost connection."""
+_BUSY: Final = (408, 429, 500, 502, 503, 504)
+"""Statuses of HTTP after which the same request may pass."""
+
+
+class BucketUnavailableError(FileError):
+    """The object store does not answer, or is overloaded."""
+
+    retryable = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,30 +99,68 @@ class BucketExchange:
                     files.rm_file(f"{folder}/{each}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
-        """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had."""
+        """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had.
+
+        Raises:
+            FileError: the store refuses, or may still have the bytes.
+        """
+        from comity.steps.storage.exchange.object_versions import (
+            REMEDY,
+            abort_uploads,
+            delete_versions,
+            is_s3,
+        )
+
         with self._translated(f"{self.where(name)} is out of date, and cannot be deleted"):
             files, root = self._opened()
-            folder = f"{root}/{name}{_VERSIONS}"
-            listed = [each.rpartition("/")[2] for each, _ in _listed(files, folder)]
+            folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
+            listed = {path for path, _ in _listed(files, folder)}
             if not listed and not _has_bucket(files, root):
                 raise FileError(f"{self.address} cannot be listed: there is no such bucket")
-            found = [each for each in listed if each in digests]
-            for each in found:
-                files.rm_file(f"{folder}/{each}")
+            paths = {f"{folder}/{digest}" for digest in digests}
+            deleted = paths & listed
+            for path in deleted:
+                files.rm_file(path)
+            problem = f"no deletion is signed, because {self.address} may keep object versions of an out-of-date copy"
+            if is_s3(files):
+                # After a failure the sidecar stays, so that a store without the own file also tries again.
+                with self._translated(problem, REMEDY):
+                    deleted |= delete_versions(files, f"{folder}/", lambda version: version.path in paths)
+                    for path in paths:
+                        abort_uploads(files, path)
             if with_sidecar:
-                files.rm_file(f"{root}/{name}{SIDECAR_ENDING}")
-            return found
+                files.rm_file(pointer)
+            if is_s3(files):
+                # Sidecars hold no rows, and those of later versions may be locked for longer.
+                with contextlib.suppress(OSError):
+                    _delete_earlier_sidecars(files, pointer)
+            elif self.address.partition("://")[0] not in _FILE_SERVERS:
+                raise FileError(
+                    f"{problem}. Comity has deleted the current objects, but sees object versions only in S3."
+                    " Delete earlier and soft-deleted objects with the store's own tools"
+                )
+            return sorted(path.rpartition("/")[2] for path in deleted)
 
     def delete_earlier(self, name: str, digest: str, *, unless_first: bytes) -> None:
-        """Delete the bytes of the other versions of a copy, unless they begin in a certain way."""
+        """Delete a copy's other versions, and its earlier object versions, unless they begin in a certain way."""
+        from comity.steps.storage.exchange.object_versions import REMEDY, delete_versions, is_s3
+
+        def differs(path: str, **version: str) -> bool:
+            return bytes(files.cat_file(path, start=0, end=len(unless_first), **version)) != unless_first
+
         with self._translated(f"the earlier versions of {self.where(name)} cannot be deleted"):
             files, root = self._opened()
             for each, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
-                if (
-                    not each.endswith(digest)
-                    and files.cat_file(each, start=0, end=len(unless_first)) != unless_first
-                ):
+                if not each.endswith(digest) and differs(each):
                     files.rm_file(each)
+        if is_s3(files):
+            with self._translated(f"earlier object versions of {self.where(name)} may be left", REMEDY):
+                delete_versions(
+                    files,
+                    f"{root}/{name}{_VERSIONS}/",
+                    lambda version: not version.is_current and differs(version.path, version_id=version.id),
+                )
+                _delete_earlier_sidecars(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def sidecar(self, name: str) -> bytes | None:
         with self._translated(f"{self.where(name)} cannot be read"):
@@ -179,14 +231,17 @@ class BucketExchange:
         return files, str(root).rstrip("/")
 
     @contextlib.contextmanager
-    def _translated(self, what: str) -> Generator[None]:
+    def _translated(self, what: str, remedy: str = "") -> Generator[None]:
         """Turn an exception of the file system into a `FileError` whose text and causes hold no keys."""
         try:
             yield
         except (FileError, ConfigError):
             raise
         except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
-            raise FileError(f"{what}: {type(exc).__name__}: {self._hidden(exc)}") from None
+            problem = f"{what}: {type(exc).__name__}: {self._hidden(exc)}"
+            if _is_outage(exc):
+                raise BucketUnavailableError(problem) from None
+            raise FileError(f"{problem.rstrip('.')}. {remedy}" if remedy else problem) from None
 
     def _hidden(self, exc: Exception) -> str:
         """The text of an exception without the values of the options, one of which may be a key."""
@@ -195,6 +250,29 @@ class BucketExchange:
             if len(value) > _SHORT:
                 text = text.replace(value, "***")
         return text[:REASON_CHARS]
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Whether a failure may pass by itself. Wrong keys, a missing bucket and an untrusted certificate do not."""
+    if "CERTIFICATE_VERIFY_FAILED" in str(error):
+        return False
+    if any(_NO_ANSWER.search(kind.__name__) for kind in type(error).__mro__):
+        return True
+    # The packages of Azure, Google and S3 each keep the status in another place.
+    details: dict[str, Any] = vars(error)
+    status = details.get("status_code", details.get("code"))
+    with contextlib.suppress(KeyError, TypeError):
+        status = details["response"]["ResponseMetadata"]["HTTPStatusCode"]
+    if status in _BUSY:
+        return True
+    return error.__cause__ is not None and _is_outage(error.__cause__)
+
+
+def _delete_earlier_sidecars(files: Any, path: str) -> None:
+    """An earlier sidecar may have the salt with which a guess of the rows can be confirmed."""
+    from comity.steps.storage.exchange.object_versions import delete_versions
+
+    delete_versions(files, path, lambda version: (version.path, version.is_current) == (path, False))
 
 
 def _endpoints(options: Mapping[str, Any]) -> set[str]:

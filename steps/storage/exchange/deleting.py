@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import product
 from pathlib import Path
 
 from comity.node.client import NodeClient
 from comity.node.client.governance_forms import EVERYBODY, DeletionForm, OldVersion
 from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
-from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
 from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
 from comity.steps.storage.exchange.shared_locations import Shared
 from comity.steps.storage.generations import made_in
@@ -36,8 +35,7 @@ def delete_copies(
         _require_mounted(shared.locations[member], old[0].asset)
     # A store that has lost its folder writes no copy of it.
     with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
-        places = product(shared.locations.values(), names)
-        deleted = Counter(each for place in places for each in _delete(*place, old))
+        deleted = _delete_everywhere(shared, names, old)
     for each in old:
         # The record says that no copy is left anywhere.
         if shared.locations.keys() >= set(each.copied_to):
@@ -49,6 +47,25 @@ def delete_copies(
             " copy_approved once on a comity.Files with all locations that it was copied to, and without `publish`"
         )
     return deleted.total()
+
+
+def _delete_everywhere(
+    shared: Shared, names: Sequence[str], old: Sequence[OldVersion]
+) -> Counter[OldVersion]:
+    """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
+    deleted, refusals = Counter[OldVersion](), list[FileError]()
+    for exchange in shared.locations.values():
+        for name in names:
+            try:
+                deleted.update(_delete(exchange, name, old))
+            except BucketUnavailableError as outage:
+                refusals.append(outage)
+                break
+            except FileError as refusal:
+                refusals.append(refusal)
+    if refusals:
+        raise refusals[0]
+    return deleted
 
 
 def _require_mounted(exchange: Exchange, asset: str) -> None:

@@ -134,10 +134,10 @@ class Sealer:
         file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if made is not None else None) or (None, b"")
         if isinstance(file, SealedFile):
             self.done.already += 1
-            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
             if salt_in(sidecar) and bucket.sidecar(name) == sidecar:
                 # A command was killed between the bytes and their sidecar.
                 bucket.write(name, file.content, with_salt(sidecar, b""))
+            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
         elif file is not None and made is not None:
             sealed = _sealed(file, made, self.secret)
             if bucket.sidecar(name) != sidecar:
@@ -145,6 +145,7 @@ class Sealer:
             # This also deletes the bytes of the version before.
             bucket.write(name, sealed, with_salt(sidecar, b""))
             self.done.changed += 1
+            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
@@ -242,7 +243,9 @@ class Files(Store):
         with contextlib.suppress(NotFoundError):
             for each in client.out_of_date("exchange") if shared.locations else ():
                 slots.setdefault((each.asset, each.partition), {})[each.generation] = each
-        for (asset, partition), old in takewhile(lambda _: time.monotonic() < deadline, slots.items()):
+        # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
+        shuffled = random.sample(list(slots.items()), len(slots))
+        for (asset, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
             member, *path = assets_as_written(asset).split("/")
             slot = Slot(tuple(path), partition)
             try:

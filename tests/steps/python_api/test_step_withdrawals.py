@@ -23,7 +23,7 @@ from comity.node.client import NodeError
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.clock import SystemClock
 from comity.steps.storage.port import Slot
-from s3_server import bucket, s3_server
+from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make
 from studies import (
     INSTITUTE,
@@ -138,6 +138,7 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tm
     monkeypatch.chdir(tmp_path)
     with s3_server() as options, studies() as here:
         north, shared = here.member(NORTH), bucket(options, "old")
+        set_versioning(options, "old")
         here.found("home", [north], policy({"*/**": "internal"}), RULE)
         store = comity.Files(
             "north", format="csv", exchange=shared.address, exchange_options=options, publish=["released"]
@@ -161,6 +162,7 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tm
         store.copy_approved(north.bridge)
         assert release() == {"same": [False], "again": [False], "left": []}
         assert len(objects.glob("old/**/*.comity")) == 2
+        assert GONE not in b"".join(all_contents(options, "old"))
 
 
 def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(tmp_path, monkeypatch):
@@ -201,6 +203,26 @@ def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(tmp
         assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
         assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
         assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
+
+
+def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(
+        "fsspec.url_to_fs", lambda *_, **__: (fsspec.filesystem("file", auto_mkdir=True), tmp_path / "gs")
+    )
+    with studies() as here:
+        north, _ = clinic_and_institute(here, RULE)
+        store = comity.Files(
+            "north", format="csv", exchange={INSTITUTE: "gs://made-up"}, publish=["released"]
+        )
+        ours = {"home": north.home, "store": store}
+        withdraw(ours)
+        make("released", **ours)
+        assert holding("gs")
+        withdraw(ours, GONE.decode())
+        (problem,) = store.copy_approved(north.bridge)[1]
+        assert "no deletion is signed, because gs://made-up may keep object versions" in problem
+        assert (files("gs"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
 def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import itertools
 import os
 import socket
@@ -14,6 +15,7 @@ from typing import Any
 import dagster as dg
 import pytest
 import s3fs
+from botocore import exceptions as boto
 from fsspec.asyn import sync_wrapper
 from fsspec.implementations.local import LocalFileSystem
 
@@ -25,7 +27,7 @@ from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import Exchange, FolderExchange
 from comity.steps.storage.exchange.shared_locations import shared_locations
 from comity.steps.storage.port import FileError
-from s3_server import SECRET, bucket, s3_server
+from s3_server import SECRET, all_contents, bucket, client, s3_server, set_versioning
 from sidecars import sidecar
 
 NAME = "clinic-north.example/released.parquet"
@@ -328,3 +330,88 @@ def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: 
         with pytest.raises(ConfigError, match=r"^exchange") as raised:
             shared_locations(wrong)
         assert SECRET not in str(raised.value)
+
+
+FIRST = hashlib.sha256(VERSIONS[1]).hexdigest()
+
+
+def answering(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> None:
+    """Let some calls of S3 return or raise something else. Listings of versions have one entry on each page."""
+    whole = s3fs.S3FileSystem.call_s3
+
+    def call(files: Any, method: str, *given: Any, **named: Any) -> Any:
+        if isinstance(answers.get(method), Exception):
+            raise answers[method]
+        named |= {"MaxKeys": 1} if "Prefix" in named and method == "list_object_versions" else {}
+        return answers[method] if method in answers else whole(files, method, *given, **named)
+
+    monkeypatch.setattr(s3fs.S3FileSystem, "call_s3", call)
+
+
+def test_object_versions_and_unfinished_uploads_go_with_their_copy(store, server, monkeypatch):
+    name = store.address.split("/")[2]
+    set_versioning(server, name)
+    for number in (1, 1, 2, 3):
+        write(store, number)
+    client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"earlier")
+    client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"later")
+    for ending in ("", ".notes"):
+        client(server).call_s3(
+            "create_multipart_upload", Bucket=name, Key=f"study/{NAME}.versions/{FIRST}{ending}"
+        )
+    answering(monkeypatch)
+    assert store.delete(NAME, [FIRST], with_sidecar=False) == [FIRST]
+    assert set(all_contents(server, name)) == {*VERSIONS[2:4], sidecar(3, VERSIONS[3]), b"earlier", b"later"}
+    assert [upload["Key"][-6:] for upload in client(server).list_multipart_uploads(name)] == [".notes"]
+
+
+def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monkeypatch):
+    denied = PermissionError("Access Denied")
+    write(store, 1)
+    with monkeypatch.context() as patched:
+        answering(patched, list_object_versions=denied)
+        assert store.delete(NAME, [FIRST], with_sidecar=True) == [FIRST]
+    set_versioning(server, store.address.split("/")[2])
+    write(store, 1)
+    for answers in (
+        {"list_object_versions": denied},
+        {"list_object_versions": denied, "get_bucket_versioning": denied},
+        {"list_object_versions": {"IsTruncated": True}},
+        {"delete_object": denied},
+        {"delete_object": {}},
+        {"list_multipart_uploads": denied},
+    ):
+        with monkeypatch.context() as patched:
+            answering(patched, **answers)
+            with pytest.raises(FileError, match=r"no deletion is signed.*s3:DeleteObjectVersion"):
+                store.delete(NAME, [FIRST], with_sidecar=True)
+    assert store.sidecar(NAME)
+
+
+def refused_with(status: int, code: str) -> Exception:
+    answer = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return s3fs.errors.translate_boto_error(boto.ClientError(answer, "GetObject"))
+
+
+@pytest.mark.parametrize(
+    ("error", "retryable"),
+    [
+        (boto.EndpointConnectionError(endpoint_url=""), True),
+        (boto.ConnectionClosedError(endpoint_url=""), True),
+        (TimeoutError(), True),
+        (refused_with(503, "SlowDown"), True),
+        (refused_with(502, "502"), True),
+        (refused_with(403, "InvalidAccessKeyId"), False),
+        (refused_with(404, "NoSuchBucket"), False),
+        (boto.NoCredentialsError(), False),
+        (boto.SSLError(endpoint_url="", error="[SSL: CERTIFICATE_VERIFY_FAILED]"), False),
+    ],
+)
+def test_only_an_outage_is_retryable(error, retryable, tmp_path, monkeypatch):
+    def fails(*_: Any) -> None:
+        raise error
+
+    monkeypatch.setattr(LocalFileSystem, "pipe_file", fails)
+    with pytest.raises(FileError) as raised:
+        write(BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), 1)
+    assert getattr(raised.value, "retryable", False) == retryable

@@ -1,0 +1,79 @@
+"""Deletes the bytes that S3 keeps of deleted and replaced objects: object versions, and parts of unfinished uploads.
+
+Delete markers stay. They hold no data, and removing one can make an earlier object version the current one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+REMEDY: Final = (
+    "Give the writer s3:ListBucketVersions, s3:GetObjectVersion, s3:DeleteObjectVersion,"
+    " s3:ListBucketMultipartUploads and s3:AbortMultipartUpload. Under an object lock, try again when it has ended"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectVersion:
+    """One content that an object has or had. Its path begins with the bucket."""
+
+    path: str
+    id: str
+    is_current: bool
+
+
+def is_s3(files: Any) -> bool:
+    return hasattr(files, "call_s3")
+
+
+def delete_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]) -> set[str]:
+    """Delete some object versions, and see that they are gone. Returns the paths of their objects."""
+    unwanted = list(filter(is_unwanted, _versions(files, prefix)))
+    # The oldest come first, because their locks end first.
+    for version in reversed(unwanted):
+        bucket, _, key = version.path.partition("/")
+        files.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
+    if any(map(is_unwanted, _versions(files, prefix) if unwanted else ())):
+        raise OSError("the store still lists an object version after its deletion")
+    return {version.path for version in unwanted}
+
+
+def abort_uploads(files: Any, path: str) -> None:
+    """Delete the parts that killed writers have left of one object. MinIO lists them only by the whole key."""
+    bucket, _, key = path.partition("/")
+    for upload in list(_entries(files, "list_multipart_uploads", path, "Uploads", "UploadIdMarker")):
+        if upload["Key"] == key:
+            files.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
+
+
+def _versions(files: Any, prefix: str) -> list[ObjectVersion]:
+    bucket = prefix.partition("/")[0]
+    try:
+        entries = list(_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker"))
+    except OSError:
+        # Some stores lack this call. A bucket has a status from the day on which versioning is first turned on.
+        with contextlib.suppress(OSError):
+            if not files.call_s3("get_bucket_versioning", Bucket=bucket).get("Status"):
+                return []
+        raise
+    return [
+        ObjectVersion(f"{bucket}/{entry['Key']}", entry["VersionId"], entry["IsLatest"]) for entry in entries
+    ]
+
+
+def _entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Iterator[Any]:
+    """The entries on all pages of a listing."""
+    bucket, _, key = prefix.partition("/")
+    after: dict[str, str] = {}
+    while True:
+        page = files.call_s3(call, Bucket=bucket, Prefix=key, **after)
+        yield from page.get(field, ())
+        if not page.get("IsTruncated"):
+            return
+        following = {name: page[f"Next{name}"] for name in ("KeyMarker", marker) if page.get(f"Next{name}")}
+        if following in ({}, after):
+            raise OSError("the store cuts its listing, and names no next page")
+        after = following
