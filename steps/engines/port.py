@@ -229,6 +229,10 @@ class Engine(ABC):
         """
         raise NotImplementedError
 
+    def exact(self, text: str) -> str:
+        """An expression that tells texts apart, even if their collation takes `ab` and `AB` for one."""
+        return f"md5({text})"
+
     def is_pseudonym(self, text: str) -> str:
         """The condition that an expression has the form `PSEUDONYM_FORM`."""
         raise NotImplementedError

@@ -320,8 +320,7 @@ def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged, persons: 
         for name in obliged.grouping:
             column, kind = _column(engine, name), engine.kind(types[name])
             text = engine.cast(column, "text")
-            # A collation may take `ab` and `AB` for one text. Every engine has MD5, which tells them apart.
-            keys.append(f"md5({text}), {column}" if kind == "text" else column)
+            keys.append(f"{engine.exact(text)}, {column}" if kind == "text" else column)
             # A row without a value is in no group. NaN counts as a missing value.
             tests += [f"lower({text}) <> 'nan'"] if kind == "fraction" else []
         group = ", ".join(keys)

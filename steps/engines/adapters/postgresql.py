@@ -316,6 +316,10 @@ class PostgreSQL(Engine):
         alias = "string" if self.kind(kind) == "text" else _IN_ARROW.get(kind)
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
+    def exact(self, text: str) -> str:
+        # A server in FIPS mode has no MD5.
+        return f'({text} collate "C")'
+
     def is_pseudonym(self, text: str) -> str:
         # The server takes several times as long for a regular expression that counts.
         form = f"""(cast({text} as text) collate "C")"""

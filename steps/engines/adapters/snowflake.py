@@ -45,6 +45,8 @@ _TYPES: Final[dict[str, tuple[Kind, str, str]]] = {
     "timestamp_l?tz.*": ("zoned", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
     "binary": ("other", "", "hex_encode({0})"),
     "variant|object|array|map": ("nested", "", "sha2(to_json(cast({0} as variant)), 256)"),
+    "geography|geometry": ("other", "", "sha2(hex_encode(st_asewkb({0})), 256)"),
+    "vector": ("other", "", "sha2(to_json(cast({0} as array)), 256)"),
     ".*": ("other", "", "sha2(cast({0} as text), 256)"),
 }
 """By the form of a type: its family, its type in Arrow, and a text of a value that no format or collation changes."""

@@ -305,7 +305,15 @@ class Spark(Engine):
 
         def commit() -> None:
             confirm()
-            self.run(f"alter table {staging} rename to {self.named(name[1:])}")
+            try:
+                self.run(f"alter table {staging} rename to {self.named(name[1:])}")
+            except Exception as exc:
+                if "rename is not supported" not in str(exc):
+                    raise
+                raise EngineFailedError(
+                    "the catalogue renames no tables, so Comity cannot create one in one step."
+                    f" Run this first: create table {table} ({listed}) using {provider}"
+                ) from None
             _tried(
                 self.run,
                 f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",

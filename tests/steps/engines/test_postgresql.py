@@ -127,7 +127,7 @@ def test_a_lost_connection_and_a_full_disk_leave_the_old_table(warehouse, addres
         warehouse.run(f"select pg_terminate_backend({waiting(warehouse)[0]})")
         assert "connection" in write.result().partition("has failed")[2]
     small = with_settings(warehouse, address, "-c temp_file_limit=0 -c work_mem=64")
-    assert "exceeds temp_file_limit" in failure(
+    assert "temporary file size exceeds" in failure(
         small, "select id, '' as email from generate_series(1, 9999) id"
     )
 
@@ -443,3 +443,15 @@ def test_a_published_table_is_written_again(warehouse, address, via_root):
         written(writer, NEW)
     finally:
         warehouse.run("drop publication {s}")
+
+
+def test_groups_of_texts_need_no_md5(warehouse, address):
+    warehouse.run(
+        "create function {s}.md5(text) returns text language plpgsql as $$begin raise 'FIPS'; end$$"
+    )
+    in_fips_mode = with_settings(warehouse, address, f"-c search_path={warehouse.schema},pg_catalog")
+    groups = replace(
+        only("id", "email"), obligations=[TermForm("min_group_rows", {"column": "email", "rows": 2})]
+    )
+    written(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
+    assert warehouse.rows("t") == [(1, "a")] * 2

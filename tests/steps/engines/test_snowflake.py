@@ -126,3 +126,15 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
         monkeypatch.setattr(target.engine, "numbers", after_another_writer)
         with pytest.raises(UnwritableError, match="has changed while Comity checked it"):
             look_after(target, permit, {"": {}}, "", Before())
+
+
+@pytest.mark.parametrize(
+    ("kind", "way"), [("geography", "st_asewkb"), ("geometry", "st_asewkb"), ("vector", "as array")]
+)
+def test_types_without_a_text_are_hashed_in_another_form(kind, way, monkeypatch):
+    """The simulator lacks these types, so this only reads the statement."""
+    sent = []
+    with connected(warehouse_of("snowflake").connection, "the test") as engine:
+        monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [])
+        engine.group_hashes("places", {"c": kind})
+    assert way in sent[0]

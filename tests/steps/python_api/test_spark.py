@@ -168,3 +168,19 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
         computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
         with pytest.raises(EngineFailedError, match="executors lacks the package comity"):
             engine.run(f"select {computed.expression} from range(1) comity_rows")
+
+
+def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_table(warehouse):
+    class Glue(adapter.Spark):
+        def run(self, sql):
+            if " rename to " in sql:
+                raise RuntimeError("java.lang.UnsupportedOperationException: Table rename is not supported")
+            return super().run(sql)
+
+    engine, name = Glue(warehouse.connection()), (warehouse.schema, "export")
+    with pytest.raises(EngineFailedError) as raised, engine.transaction(writes=True):
+        engine.create(name, "select 1 as id")
+    warehouse.run(str(raised.value).partition("Run this first: ")[2])
+    with engine.transaction(writes=True):
+        engine.replace(engine.found(name), ["id"], "(select 1 as id)", "")
+    assert warehouse.rows("export") == [(1,)]

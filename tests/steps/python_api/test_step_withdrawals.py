@@ -213,16 +213,16 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(t
     with studies() as here:
         north, _ = clinic_and_institute(here, RULE)
         store = comity.Files(
-            "north", format="csv", exchange={INSTITUTE: "gs://made-up"}, publish=["released"]
+            "north", format="csv", exchange={INSTITUTE: "gs://made-up", "*": "shared"}, publish=["released"]
         )
         ours = {"home": north.home, "store": store}
         withdraw(ours)
         make("released", **ours)
-        assert holding("gs")
+        assert len(holding("gs")) == len(holding("shared")) == 1
         withdraw(ours, GONE.decode())
         (problem,) = store.copy_approved(north.bridge)[1]
         assert "no deletion is signed, because gs://made-up may keep object versions" in problem
-        assert (files("gs"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
+        assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
 def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):
