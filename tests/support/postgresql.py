@@ -16,6 +16,8 @@ START_S = 60.0
 
 def control_program() -> str | None:
     """The path of `pg_ctl`. Debian keeps the server's programs out of the path."""
+    if named := os.environ.get("COMITY_PG_CTL"):
+        return named
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
     return str(debian[-1]) if debian else shutil.which("pg_ctl")
 

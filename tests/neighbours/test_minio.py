@@ -1,0 +1,249 @@
+"""Copies for partners in MinIO, with real nodes."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+import dagster as dg
+import httpx
+import pandas as pd
+import pytest
+
+import comity
+from comity.dagster_bridge import govern
+from comity.steps.storage.disk.sealed_files import MAGIC
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.port import FileError
+from neighbours import ROOT, conda_environment
+from ports import free_ports
+from proxies import proxy
+from s3_server import SECRET, all_contents, client, set_versioning
+from scripted import copy, make
+from sealed_study import CLEAR, MARKER, RELEASED, SEALED, sealed_study, table
+from studies import NORTH, eventually, on, studies
+from warehouse_clinic import CODE
+
+pytestmark = pytest.mark.xdist_group("minio")
+MINIO = "minio-server=2025.01.20"
+RULE = on(
+    "released",
+    '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
+)
+KILLED = """
+import json, os, signal, sys, comity, pandas, s3fs
+home, code, options = sys.argv[1:]
+s3fs.S3File.commit = lambda _: os.kill(os.getpid(), signal.SIGKILL)
+store = comity.Files(f"{home}/data", publish=["released"], **json.loads(options))
+with comity.step(outputs=["released"], home=home, store=store, code_root=code) as step:
+    step.write("released", pandas.DataFrame({"name": ["Ada_zq"] * 20_000, "note": "x" * 1_000}))
+"""
+"""A step that is killed when the parts of its copy have arrived."""
+
+
+@contextmanager
+def minio(folder, port):
+    """A server without a console, update checks or reports. Yields the options of `fsspec` for it."""
+    program, url = conda_environment("minio", MINIO) / "minio", f"http://127.0.0.1:{port}"
+    settings = dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
+    settings |= {"MINIO_ROOT_USER": "nobody", "MINIO_ROOT_PASSWORD": SECRET, "HOME": str(folder)}
+    command = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", folder / "objects"]
+
+    def is_ready():
+        with suppress(httpx.TransportError):
+            return httpx.get(f"{url}/minio/health/cluster", trust_env=False).is_success
+
+    with (
+        proxy({}) as nowhere,
+        subprocess.Popen(command, env=settings | {"HTTPS_PROXY": nowhere.url}) as server,
+    ):
+        try:
+            eventually(is_ready)
+            yield {"endpoint_url": url, "key": "nobody", "secret": SECRET}
+        finally:
+            server.kill()
+
+
+@pytest.fixture(autouse=True)
+def only_given_keys(monkeypatch):
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with minio(tmp_path_factory.mktemp("minio"), *free_ports(1)) as options:
+        yield options
+
+
+@pytest.fixture
+def study(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        made = sealed_study(here, CLEAR, RULE)
+        withdraw(made)
+        yield made
+
+
+def new_bucket(server, name, **settings):
+    """The options of a store that shares a new bucket."""
+    client(server).call_s3("create_bucket", Bucket=name, **settings)
+    return {"exchange": f"s3://{name}/exchange", "exchange_options": server, "format": "csv"}
+
+
+def withdraw(study, *names):
+    people = pd.DataFrame({"name": pd.Series(names, dtype="string")})
+    make(comity.Asset("people", subject="name"), people, **study.of(study.north))
+
+
+def sweep(study, shared):
+    """Returns the problems, and the number of copies whose deletion is signed."""
+    _, problems = study.of(study.north, **shared)["store"].copy_approved(study.north.bridge)
+    old = study.north.comity("uses", "released", "--made", "--coalition", "study")["out_of_date"]
+    return problems, next(entry["copies_deleted"] for entry in old if entry["asset"] == RELEASED)
+
+
+def rows_at_the_partner(study, shared):
+    return copy(RELEASED, "pooled", **study.of(study.institute, **shared)).versions[0].rows
+
+
+def has_the_person(server, name):
+    return any(MARKER.encode() in data for data in all_contents(server, name))
+
+
+def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch, tmp_path_factory):
+    new_bucket(server, "study")
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[0]
+    assert "https://s3.clinic.example" in code
+    monkeypatch.setenv("STUDY_KEY", "nobody")
+    monkeypatch.setenv("STUDY_SECRET", SECRET)
+
+    def run(member, asset):
+        monkeypatch.setenv("COMITY_HOME", str(member.home))
+        monkeypatch.chdir(tmp_path_factory.mktemp("project"))
+        exec(code.replace("https://s3.clinic.example", server["endpoint_url"]), names := {})  # noqa: S102
+        govern(dg.Definitions([made := asset(names["partners"])]), code_root=CODE, purpose="study")
+        return dg.materialize([made, *names["partners"]], resources={"io_manager": names["io_manager"]})
+
+    run(study.north, lambda _: dg.asset(name="partner_export")(lambda: table(5)))
+    run(
+        study.institute,
+        lambda specs: dg.asset(name="pooled", ins={"rows": dg.AssetIn(specs[0].key)})(lambda rows: rows),
+    )
+    assert pd.read_parquet("own/pooled.parquet").equals(table(5))
+
+
+@pytest.mark.parametrize(
+    "statuses", [(), ("Enabled",), ("Enabled", "Suspended")], ids=["plain", "enabled", "suspended"]
+)
+def test_a_withdrawal_leaves_no_object_version(server, study, statuses):
+    shared = new_bucket(server, name := f"versioning-{len(statuses)}")
+    study.release(0, **shared)
+    for number, status in enumerate(statuses, 1):
+        set_versioning(server, name, status)
+        study.release(number, **shared)
+    study.release(7, **shared)
+    make(comity.Asset("released", partition="a b+ä/%"), table(), **study.of(study.north, **shared))
+    assert has_the_person(server, name)
+    withdraw(study, MARKER)
+    assert sweep(study, shared) == ([], 3 + len(statuses))
+    assert all_contents(server, name) == []
+    study.release(**shared)
+    assert rows_at_the_partner(study, shared) == 2
+
+
+def test_no_deletion_is_signed_until_an_object_lock_is_lifted(server, study):
+    shared, files = new_bucket(server, "locked", ObjectLockEnabledForBucket=True), client(server)
+    study.release(**shared)
+    versions = files.call_s3("list_object_versions", Bucket="locked")["Versions"]
+
+    def hold(status):
+        for version in versions:
+            named = {"Bucket": "locked", "Key": version["Key"], "VersionId": version["VersionId"]}
+            files.call_s3("put_object_legal_hold", LegalHold={"Status": status}, **named)
+
+    hold("ON")
+    withdraw(study, MARKER)
+    (problem,), signed = sweep(study, shared)
+    assert ("object lock" in problem, signed, has_the_person(server, "locked")) == (True, 0, True)
+    with pytest.raises(comity.StepError):
+        rows_at_the_partner(study, shared)
+    hold("OFF")
+    assert (sweep(study, shared), all_contents(server, "locked")) == (([], 1), [])
+
+
+def test_the_rights_that_the_manual_names_are_enough(server, study):
+    shared = new_bucket(server, "rights") | {
+        "exchange_options": {"endpoint_url": server["endpoint_url"], "anon": True}
+    }
+    set_versioning(server, "rights")
+
+    def allow(*further):
+        actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject", *further]
+        places = ["arn:aws:s3:::rights", f"arn:aws:s3:::rights/exchange/{NORTH}/*"]
+        statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": places}
+        policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
+        client(server).call_s3("put_bucket_policy", Bucket="rights", Policy=policy)
+
+    allow()
+    study.release(**shared)
+    withdraw(study, MARKER)
+    (problem,), signed = sweep(study, shared)
+    assert ("Access Denied" in problem, signed) == (True, 0)
+    allow(*re.findall(r"`(s3:\w+)`", (ROOT / "docs/share-data.md").read_text()))
+    assert (sweep(study, shared), all_contents(server, "rights")) == (([], 1), [])
+
+
+def test_sealing_leaves_no_object_version_in_clear(server, study, monkeypatch):
+    shared = new_bucket(server, "sealed")
+    set_versioning(server, "sealed")
+    for name, option in (
+        ("ACCESS_KEY_ID", "key"),
+        ("SECRET_ACCESS_KEY", "secret"),
+        ("ENDPOINT_URL", "endpoint_url"),
+    ):
+        monkeypatch.setenv(f"AWS_{name}", server[option])
+    for number in range(3):
+        study.release(number, **shared)
+    study.here.change("study", [study.north, study.institute], SEALED, RULE)
+    assert study.north.comity("key", "seal", shared["exchange"])["changed"]
+    study.release(**shared)
+    assert not has_the_person(server, "sealed")
+    assert sum(data.startswith(MAGIC) for data in all_contents(server, "sealed")) == 2
+    assert rows_at_the_partner(study, shared) == 3
+    withdraw(study, MARKER)
+    assert (sweep(study, shared), all_contents(server, "sealed")) == (([], 4), [])
+
+
+def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(server, study):
+    shared = new_bucket(server, "killed")
+    study.release(**shared)
+    exchange = BucketExchange(shared["exchange"], server)
+    before = exchange.read(f"{RELEASED}.csv", 1_000)
+    command = [sys.executable, "-c", KILLED, study.north.home, CODE, json.dumps(shared)]
+    assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
+    assert exchange.read(f"{RELEASED}.csv", 1_000) == before
+    with pytest.raises(comity.ReadRefused, match="wanted is generation 2"):
+        rows_at_the_partner(study, shared)
+    # The writer's next read makes the copy.
+    copy("released", "summary", **study.of(study.north, **shared))
+    assert rows_at_the_partner(study, shared) == 20_000
+    assert client(server).list_multipart_uploads("killed")
+    withdraw(study, MARKER)
+    assert sweep(study, shared) == ([], 2)
+    assert client(server).list_multipart_uploads("killed") == all_contents(server, "killed") == []
+
+
+def test_an_outage_is_retryable_unlike_wrong_keys_and_a_missing_bucket(tmp_path):
+    def is_retryable(address, options):
+        with pytest.raises(FileError) as raised:
+            list(BucketExchange(address, options).names())
+        return getattr(raised.value, "retryable", False)
+
+    with minio(tmp_path, *free_ports(1)) as options:
+        address = new_bucket(options, "outage")["exchange"]
+        assert not is_retryable(address, options | {"secret": "mistyped"})
+        assert not is_retryable("s3://missing/exchange", options)
+    assert is_retryable(address, options)

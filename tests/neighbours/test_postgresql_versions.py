@@ -1,0 +1,29 @@
+"""The tests of engines and of dbt, against the oldest and the newest PostgreSQL that the manual names."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from neighbours import ROOT, conda_environment
+
+VERSIONS = re.findall(
+    r"oldest tested PostgreSQL is (\d+), and the newest is (\d+)", (ROOT / "docs/warehouses.md").read_text()
+)[0]
+TESTS = (
+    "tests/steps/engines",
+    "tests/steps/dbt",
+    "tests/dagster_bridge/gate/test_checked_tables.py",
+    "tests/dagster_bridge/gate/test_dbt_values.py",
+)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_contract_of_engines_and_dbt(version, tmp_path):
+    control = conda_environment(f"postgresql-{version}", f"postgresql={version}") / "pg_ctl"
+    assert f") {version}." in subprocess.check_output([control, "--version"], text=True)
+    options = ("-q", "--tb=short", "-p", "no:anyio", "-p", "no:schemathesis", f"--basetemp={tmp_path}")
+    command = [sys.executable, "-P", "-m", "pytest", *options, "-k", "postgres", *TESTS]
+    subprocess.run(command, cwd=ROOT, env=os.environ | {"COMITY_PG_CTL": str(control)}, check=True)
