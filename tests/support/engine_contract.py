@@ -48,7 +48,8 @@ ENGINES = {
         _OF_POSTGRESQL,
         40,
         ("'{}'::json", "array['{}'::jsonb]", "'<a/>'::xml"),
-        _ICU,
+        # conda-forge builds PostgreSQL 14 without ICU.
+        f'do $$begin {_ICU}; exception when feature_not_supported then create collation {{s}}.any_case from "C"; end$$',
     ),
     "snowflake": Spelling(
         "collate({0}, 'nocase')",

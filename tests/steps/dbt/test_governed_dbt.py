@@ -373,6 +373,9 @@ def test_a_snapshot_keeps_the_columns_of_dbt(warehouse: Warehouse) -> None:
 
 
 def test_batches_are_narrowed_one_by_one(warehouse: Warehouse) -> None:
+    if getattr(warehouse.connection, "server_version", 150_000) < 150_000:
+        assert "syntax error at or near" in warehouse.first.output
+        pytest.skip("dbt's batches need MERGE, which came with PostgreSQL 15")
     built = warehouse.first.built["model.shop.daily"]
     assert (built.columns, built.columns_withheld, built.rows) == (["made"], ["name"], 3)
 
