@@ -115,6 +115,7 @@ def questions(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any
                 on_files = sql.replace("FROM visits", f"FROM '../site*/{file}'")
                 with timed(taken["duckdb"]):
                     institute.run(shlex.join(["python", "-c", DUCKDB, on_files]))
+            print(f"{name}: {spread(taken[name])}", file=sys.stderr)
 
         with timed(taken["offers"]):
             each_runs(dict.fromkeys(study.clinics, f"comity offer {file}"))
@@ -124,9 +125,11 @@ def questions(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any
         institute.run(f"comity verify wards.proof --roots {study.roots}")
         commands = sum(len(member.commands) for member in study.members)
         ask("question", options.rounds)
-        for sql in varied_questions(options.earlier):
+        for number, sql in enumerate(varied_questions(options.earlier), 1):
             with timed(taken["earlier_in_process"]):
                 comity.pool(sql, home=institute.home.path)
+            took = taken["earlier_in_process"][-1]
+            print(f"earlier question {number} of {options.earlier}, {took:.1f} s: {sql}", file=sys.stderr)
         ask("question_later", options.rounds)
         study.stop()
         study.start()
