@@ -51,7 +51,7 @@ from comity.steps.course.errors import (
     refusing,
     unanswered,
 )
-from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.evidence.measurement import measure_code, measure_context, own_distributions
 from comity.steps.node_access.governed_assets import governed_at
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
@@ -253,11 +253,14 @@ def _tried(client: NodeClient, wish: Wish, told: Told) -> Outcome:
         sites = sorted(set(wish.sites)) or [offer.site for offer in table.offers]
         form = QuestionForm(table.terms.name, wish.sql.strip(), sites, wish.purpose, wish.credential)
         question = pool_client.ask(client.within(table.coalition), form)
-        with ThreadPoolExecutor(len(sites)) as threads:
+        with ThreadPoolExecutor(len(sites) + 1) as threads:
+            # The packages are measured while the sites work.
+            packages = threads.submit(own_distributions)
             states = _collected(client, question, sites, wish.wait_max_s, told, threads)
             answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
             if not (answered and wish.partial):
                 _require_all(question, states)
+            packages.result()
             course = _begun(PatientClient(client, 0.0), wish, compiled, question, answered)
             forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
             fetched = dict(

@@ -293,7 +293,7 @@ def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
     assert target["restrictions"].lower().startswith("replace email by hidden; ")
     assert target["restrictions"].endswith(left_out)
     write(f'{MASK}\ndrop = ["ward"]', text=POLICY.replace("export", "feed"))
-    assert "the new rules withhold: ward\n  Materialize it again.\n" in north.says(
+    assert "the new rules withhold or change: ward\n  Materialize it again.\n" in north.says(
         "policy", "publish", "--yes"
     )
     assert "was kept. A stricter policy is in force now" in north.says("why", "feed.ward")

@@ -102,7 +102,7 @@ def init(
     require_new(home, wanted)
     if isinstance(key, Device):
         key.check()
-    base = dagster or Path()
+    base = dagster.parent if dagster is not None and dagster.is_file() else dagster or Path()
     # Rules can be above the project, up to the root of the repository.
     held = local_node_for(base)
     folder = Path(os.path.relpath(held.rules)) if held.ruled else base / RULES_FOLDER

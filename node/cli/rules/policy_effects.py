@@ -56,7 +56,7 @@ def say_outdated(
     in_force: bool = False,
 ) -> None:
     """Print what to do about assets that exist when the next epoch is in force."""
-    withholding = "the new rules withhold" if in_force else "this draft withholds"
+    withholding = "the new rules withhold or change" if in_force else "this draft withholds"
     when = "" if in_force else f" when epoch {epoch} is in force"
     if outdated is None:
         out.print(f"The node does not answer, so nobody looked for assets with columns that {withholding}.")

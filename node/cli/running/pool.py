@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -88,6 +90,8 @@ def pool(
     """
     from comity.node.client import pool_client
 
+    # Otherwise Python searches all of sqlglot and Arrow for garbage before it ends.
+    atexit.register(gc.freeze)
     client = _client(at)
     if tables or not sql:
         offered = pool_client.offered_tables(client)

@@ -130,3 +130,10 @@ def test_the_one_file_with_definitions_is_found_under_any_name(project):
     with pytest.raises(NoProjectError):
         list(find_projects(project))
     assert [location.directory for location in find_projects(project / "other.py")] == [str(project)]
+
+
+@pytest.mark.slow
+def test_the_rules_of_a_named_file_lie_beside_it(project, tmp_path):
+    written(project / "school/marks.py", EXPORTS)
+    init(tmp_path / "node", "school.example", "--dagster", "school/marks.py")
+    assert '"*/exports/patients"' in (project / "school/comity/policy.toml").read_text()
