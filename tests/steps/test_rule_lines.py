@@ -458,6 +458,12 @@ def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(
     assert [table.asset for table in scripted_tables(Path())] == ["export"]
 
 
+def test_a_flag_filters_although_its_column_is_dropped(north):
+    publish(north, 'without_flagged = ["gone"]\ndrop = ["gone"]')
+    table = exported("export")
+    assert (table["ward"], "gone" in table) == (list("aabbc"), False)
+
+
 def test_why_gives_an_earlier_decision_the_line_of_its_time(north):
     publish(north, 'drop = ["gone"]')
     exported("export")
