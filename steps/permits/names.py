@@ -124,6 +124,8 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
         is_needed = is_open and not named(permitted.copied, change.column)
         if (is_needed or change.code in CONDITIONS) and not named(names, change.column):
             said = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
+            if change.code in CONDITIONS:
+                said += ": add it. Comity filters by it before a rule drops it"
             raise unwritable("obligation_column_missing", said, column=change.column)
     return [
         each

@@ -75,7 +75,7 @@ def withheld(
             out.print(f"Values are kept for {days}, then only the number of rows. --json has all values.")
         elif rows:
             out.print(
-                "Engines and row filters by a list count rows without their values, and old values expire."
+                "Engines and row filters by a list or a flag count rows without their values, and old values expire."
             )
 
     show({"days": page["days"], "withheld": rows}, at.as_json, say)

@@ -117,7 +117,7 @@ def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | Non
         return
     doubts += newly_shared(hand, draft)
     doubts += (
-        f"{change.asset} loses a protection, to {'; '.join(change.lost)}" for change in effects if change.lost
+        f"{change.asset} loses a protection ({'; '.join(change.lost)})" for change in effects if change.lost
     )
     value["warnings"] = [
         *name_warnings(
