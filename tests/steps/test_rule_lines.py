@@ -267,7 +267,8 @@ def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(nor
             None,
             (
                 "dropped (including gone, notes);"
-                " leave out the columns of the class personal (including patient_id, work_email)"
+                " leave out the columns of the class personal (including patient_id, work_email);"
+                " exempt Email from these classes"
             ),
         ),
         (list(PEOPLE), "leave out patient_id, work_email, gone"),

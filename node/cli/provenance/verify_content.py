@@ -10,7 +10,7 @@ from comity.attestation.judgement.claims import Readable, read_version
 from comity.node.client.engine_types import enforced
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.column_classes import WILDCARD, classes_withheld
+from comity.protocol.column_classes import WILDCARD, classes_withheld, keys_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Permit
 from comity.protocol.governance import Policy
@@ -76,3 +76,7 @@ class Contents:
             column_as_written(name) for name in withheld if not permitted.classes_withholding(name)
         ]:
             yield f"leave out {first_of(others)}"
+        keys = permitted.keys_withheld()
+        of_classes = (name for name in made.content.columns if keys_of(name) & keys)
+        if exempt := [name for name in of_classes if not permitted.classes_withholding(name)]:
+            yield f"exempt {first_of(list(map(column_as_written, exempt)))} from these classes"
