@@ -186,8 +186,10 @@ def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
     others = as_text(pc.unique(cells.filter(pc.invert(fits))).drop_null()).to_pylist()
     if others:
         flag = _flag("value", f"{column.name}:{others[0]}=")
+        mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
         raise _MisfitError(
-            f"has {_some(others)}, but the terms want {wanted}: correct the table, or make a value missing with {flag}"
+            f"has {_some(others)}, but the terms want {wanted}: correct the table, map a value with {mapping},"
+            f" or make a value missing with {flag}"
         )
 
 

@@ -25,7 +25,11 @@ if TYPE_CHECKING:
     from comity.node.client.pool_forms import OfferForm, OwnOffer, QuestionEntry
 
 SQL_SHOWN: Final = 80
-_RISK: Final = (
+_RISK_OF_LEAVE: Final = (
+    "These figures were held back because the asker can subtract them from an earlier answer. That gives counts and"
+    " sums about a few persons, or about one."
+)
+_RISK_OF_LOSS: Final = (
     "The node no longer knows which rows were behind its earlier answers. If a few persons have come or gone since such"
     " an answer, the asker can learn their values by asking again."
 )
@@ -97,7 +101,7 @@ def offer(
     accept_loss: Annotated[
         str, option("TABLE", "Go on without the lost memory of earlier answers, on record.")
     ] = "",
-    yes: Annotated[bool, flag("--yes", "With --accept-loss: do not ask.")] = False,
+    yes: Annotated[bool, flag("--yes", "With --accept-loss or --let-go: do not ask.")] = False,
     let_go: LetGo = "",
     key: Annotated[Path | None, option("FILE", "With --let-go: your own private key.", "--key")] = None,
     credential: Annotated[str, option("CREDENTIAL", "With --let-go: your credential.", "--credential")] = "",
@@ -130,7 +134,7 @@ def offer(
     elif question:
         _show(at, client, _question(client, question))
     elif let_go:
-        _let_go(at, _question(client, let_go), key, credential)
+        _let_go(at, _question(client, let_go), key, credential, yes=yes)
     else:
         _list(at, client, limit)
 
@@ -199,14 +203,18 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
+def _require_accepted(at: Here, risk: str) -> None:
+    if not at.can_ask:
+        raise ConfigError(f"nothing has changed. {risk} To accept that, add --yes")
+    require_yes(f"{risk} Accept that, on record?")
+
+
 def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool) -> None:
     from comity.node.client import pool_client
     from comity.node.client.pool_forms import OfferChange
 
     if accept_loss and not yes:
-        if not at.can_ask:
-            raise ConfigError(f"nothing has changed. {_RISK} To accept that, add --yes")
-        require_yes(f"{_RISK} Accept that, on record?")
+        _require_accepted(at, _RISK_OF_LOSS)
     with work("asking the node", as_json=at.as_json):
         change = OfferChange(withdraw, "withdraw") if withdraw else OfferChange(accept_loss, "accept_loss")
         offered = pool_client.change_offer(client, change)
@@ -305,7 +313,7 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
 
 
-def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str) -> None:
+def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.hand import now
     from comity.protocol.execution import Observation
@@ -315,6 +323,8 @@ def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str) -
         raise ConfigError("--let-go needs the --key and the --credential of a person who may approve answers")
     if not asked.answer:
         raise ConfigError("this organization has no answer to that question")
+    if not yes:
+        _require_accepted(at, _RISK_OF_LEAVE)
     hand = replace(at, coalition=asked.coalition).hand()
     body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
     record = hand.holder(key, hand.credential(credential)).write(
@@ -325,5 +335,5 @@ def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str) -
         {"record": record.id.hex(), "question": asked.question},
         at.as_json,
         f"On record. When {asked.asker} asks again, this answer is not compared with earlier answers.",
-        "Small and dominated groups still stay. If the table changes before, this leave ends.",
+        "It lists no small group, but a subtraction can now reveal one. If the table changes before, this leave ends.",
     )

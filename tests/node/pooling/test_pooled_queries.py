@@ -311,7 +311,8 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
     result = institute.comity("pool", sql)
     assert (result["rows"][0]["patients"], result["rows"][0]["days"]) == (None, None)
     assert "earlier question" in str(result["notes"])
-    let_go = ("offer", "--let-go", result["question"])
+    let_go = ("offer", "--let-go", result["question"], "--yes")
+    assert "or about one" in north.says(*let_go[:-1], *officer(north), status=2)
     assert "may approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
     north.comity(*let_go, *officer(north))
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
