@@ -466,7 +466,9 @@ class Operations:
             )
         )
         oracle.expect(
-            "zq" not in str(groups) and b"zq@" not in proof.read_bytes(), "a person is let out", "an answer"
+            "zq" not in str(groups) and b"zq@example" not in proof.read_bytes(),
+            "a person is let out",
+            "an answer",
         )
         (total,) = self.at.json(*asking, "SELECT count(DISTINCT pid) AS n FROM people", member="institute")[
             "rows"

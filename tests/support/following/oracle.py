@@ -22,7 +22,7 @@ SPELLINGS = {"as it is": str, "in capitals": str.upper, "in small letters": str.
 def person(number):
     """The row of a person. Only `note` and `code` are harmless. Two codes are equal as numbers, and not as texts."""
     return {
-        "pid": f"Id{number}Zq",
+        "pid": f"Id{number}ZqXwKvJy",  # a short one occurs in Base64 by chance
         "email": f"mail{number}zq@example.org",
         "note": f"note{number}zq",
         "code": ("250.1", "250.10", "0.50")[number % 3],
