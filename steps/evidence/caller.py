@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import inspect
 import os
 import sys
 import sysconfig
 import time
 import traceback
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, Final, cast
 
 from comity.node.client import StepForm
@@ -28,6 +30,8 @@ from comity.steps.evidence.python_text import text_of
 from comity.steps.evidence.sources import Code, with_sources
 
 _LIBRARY: Final = sysconfig.get_path("stdlib")
+_FORKED_WITHOUT_EXEC: Final = 0x40
+"""Linux's flag `PF_FORKNOEXEC`."""
 _first_seen: dict[str, tuple[object, bytes]] = {}
 """By file of a loaded module: the spec under which it was loaded, and its digest when a step first saw it."""
 
@@ -41,7 +45,7 @@ def measure_caller(
         loaded: files of modules that count even if the caller does not import them.
 
     Raises:
-        ConfigError: as `measure_code`.
+        ConfigError: as `measure_code`, or the process runs an older text of a file than the disk has.
     """
     file, ran = names.get("__file__"), names.get(CELLS)
     main, cells = Path(file) if isinstance(file, str) else None, None
@@ -50,14 +54,27 @@ def measure_caller(
     elif main is None and root is None:
         return None
     code = measure_code(Path(root) if root is not None else code_root(main or Path(CELLS)), cells, main)
-    return with_own_modules(code, loaded, cells or [])
+    code = with_own_modules(code, loaded, cells or [])
+    for module in _modules_in(_edited_since_start(code.paths().union(code.outside))):
+        path = str(module["__file__"])
+        is_checked = _first_seen.get(path) == (module.get("__spec__"), digest_of(path))
+        if not is_checked and _is_stale(module, if_in_doubt=False):
+            raise _changed_after_loading(path)
+    return code
+
+
+def _changed_after_loading(file: str) -> ConfigError:
+    return ConfigError(
+        f"{file} was changed after this process had loaded it, so a record would name other code than runs:"
+        " start the process again, or reload the module"
+    )
 
 
 def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
     """Measure the code of a step in a process that may run many. Code without a file counts by its byte code.
 
     Raises:
-        ConfigError: as `measure_code`, or the process runs an older text of a file than the disk has.
+        ConfigError: as `measure_caller`.
     """
     names: Mapping[str, object] = caller.f_globals
     file = names.get("__file__")
@@ -112,74 +129,55 @@ def with_source(
         if entry is not None:
             code, inner = Code(entry), map(str, files[: files.index(entry)])
             own = code.own([code.entry, *(file for file in inner if not is_installed(file))])
-            if _runs_as_written(own | code.shared, caller):
+            if not _may_be_stale(own | code.shared):
                 return with_sources(form, measured, dict.fromkeys(outputs, code.source(own)))
     return form, measured
 
 
-def _runs_as_written(files: Iterable[str], caller: FrameType) -> bool:
-    """Whether the process runs the present text of the files that were written after it had started."""
-    started_s = 0.0
+def _may_be_stale(files: Iterable[str]) -> bool:
+    """Whether there is any sign that the process runs an older text of one of these files."""
+    return any(_is_stale(names, if_in_doubt=True) for names in _modules_in(_edited_since_start(files)))
+
+
+def _edited_since_start(files: Iterable[str]) -> list[str]:
+    return [file for file in files if file.endswith(".py") and is_touched(file, _interpreter_start_ns())]
+
+
+def _is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
+    from comity.steps.evidence.stale_modules import is_stale
+
+    return is_stale(names, if_in_doubt=if_in_doubt)
+
+
+@functools.cache
+def _interpreter_start_ns() -> int:
+    """When Python was started; 0 if unknown. A forked worker has modules that are older than its process."""
+    process = "self"
     with contextlib.suppress(OSError):
-        ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
-        started_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
-    newer = [file for file in files if file.endswith(".py") and is_touched(file, int(started_s * 1e9))]
-    frames = [frame for frame, _ in traceback.walk_stack(caller)]
-    for file in newer:
-        running = [each.f_code for each in frames if _is_file(each.f_globals, file)]
-        for names in (names for names in _loaded_names() if _is_file(names, file)):
-            own = [
-                each for each in names.values() if type(each) is FunctionType and each.__globals__ is names
-            ]
-            running += [each.__code__ for each in own if each.__code__.co_filename == names["__file__"]]
-            if not _has_constants(names, file):
-                return False
-            with contextlib.suppress(OSError):
-                # The header of the byte code has the time of the text that was loaded.
-                header = Path(str(names.get("__cached__"))).read_bytes()[4:12]
-                if not any(header[:4]) and int.from_bytes(header[4:], "little") != int(
-                    Path(file).stat().st_mtime
-                ):
-                    return False
-        try:
-            written = [compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)] if running else []
-        except (OSError, SyntaxError, ValueError):
-            return False
-        for each in written:
-            written += [value for value in each.co_consts if isinstance(value, CodeType)]
-        if not all(each in written for each in running):
-            return False
-    return True
+        while True:
+            fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+            process, flags, ticks = fields[1].decode(), int(fields[6]), int(fields[19])
+            if not flags & _FORKED_WITHOUT_EXEC:
+                boot_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+                return boot_ns + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+    return 0
 
 
-def _has_constants(names: Mapping[str, object], file: str) -> bool:
-    """Whether a loaded module has the numbers and strings that its file assigns at the top level."""
-    import ast
-
-    try:
-        statements = ast.parse(Path(file).read_bytes()).body
-    except (OSError, SyntaxError, ValueError):
-        return False
-    last = {
-        target.id: each.value
-        for each in statements
-        if isinstance(each, ast.Assign | ast.AnnAssign)
-        for target in (each.targets if isinstance(each, ast.Assign) else [each.target])
-        if isinstance(target, ast.Name)
-    }
-    written = {name: value.value for name, value in last.items() if isinstance(value, ast.Constant)}
-    return all(
-        value is None or repr(names.get(name, value)) == repr(value) for name, value in written.items()
-    )
-
-
-def _is_file(names: Mapping[str, object], path: str) -> bool:
-    file = names.get("__file__")
-    return (
-        isinstance(file, str)
-        and file.endswith(Path(path).name)
-        and Path(file).resolve() == Path(path).resolve()
-    )
+def _modules_in(files: list[str]) -> Iterator[Mapping[str, object]]:
+    """The global names of the modules and callers that were loaded from some files."""
+    places = set(map(os.path.realpath, files))
+    if not places:
+        return
+    file_names = {place.rpartition(os.sep)[2] for place in files}
+    callers = [frame.f_globals for frame, _ in traceback.walk_stack(inspect.currentframe())]
+    for names in _loaded_names() + callers:
+        file = names.get("__file__")
+        if (
+            isinstance(file, str)
+            and file.rpartition(os.sep)[2] in file_names
+            and os.path.realpath(file) in places
+        ):
+            yield names
 
 
 def _loaded_names() -> list[Mapping[str, object]]:
@@ -217,8 +215,5 @@ def _require_as_loaded(code: CodeMeasurement) -> None:
         spec, digest = names.get("__spec__"), digest_of(file)
         spec_before, digest_before = _first_seen.get(file, (spec, digest))
         if spec is spec_before and digest != digest_before:
-            raise ConfigError(
-                f"{file} was changed after this process had loaded it, so a record would name other code than runs:"
-                " start the process again, or reload the module"
-            )
+            raise _changed_after_loading(file)
         _first_seen[file] = spec, digest

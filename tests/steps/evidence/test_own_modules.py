@@ -1,5 +1,6 @@
 """The project's own modules count as its code wherever they lie."""
 
+import importlib
 import os
 import shutil
 import subprocess
@@ -8,6 +9,7 @@ import zipfile
 
 import pytest
 
+from comity import ConfigError
 from comity.steps.evidence.caller import measure_caller
 from comity.steps.evidence.sources import Code
 
@@ -107,3 +109,62 @@ def test_the_digest_stays_between_tries_and_places_until_a_caller_is_edited(tmp_
     write(tmp_path / "a", FILES | {"operators/zq_operator.py": OPERATOR, "dags/main.py": DAG})
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     assert digest(tmp_path / "a") == digest(tmp_path / "b") != digest(tmp_path / "a")
+
+
+PLUGIN = """
+import functools
+COLUMNS = ["ward"]
+LIMIT = int("5")
+TRIES = 0
+TRIES += 1
+PLACES = {"a": [1]}
+PLACES["a"].append(2)
+@functools.cache
+def shape():
+    return "decorated"
+class Operator:
+    @staticmethod
+    def run():
+        return "method"
+def removed():
+    pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "has_cache"),
+    [("ward", "email", False), ("decorated", "x", False), ('"method"', "1", False), ("5", "10", True)],
+)
+def test_a_module_that_was_edited_after_its_import_is_refused_until_it_is_reloaded(
+    measure, tmp_path, monkeypatch, request, old, new, has_cache
+):
+    monkeypatch.setattr(sys, "dont_write_bytecode", not has_cache)
+    write(tmp_path, {"plugins/zq_plugin.py": PLUGIN})
+    importlib.invalidate_caches()
+    plugin = importlib.import_module("zq_plugin")
+    request.addfinalizer(lambda: sys.modules.pop("zq_plugin"))
+    before = measure("import zq_plugin")
+    write(tmp_path, {"plugins/zq_plugin.py": PLUGIN.replace(old, new).partition("def removed")[0]})
+    with pytest.raises(ConfigError, match=r"zq_plugin\.py was changed after this process had loaded it"):
+        measure("import zq_plugin")
+    importlib.reload(plugin)
+    assert measure("import zq_plugin").digest != before.digest
+
+
+SCHEDULER = """
+import os, pathlib, select, zq_plugin
+plugin = pathlib.Path(zq_plugin.__file__)
+plugin.write_text(plugin.read_text().replace("ward", "email"))
+select.select([], [], [], 0.1)
+if not os.fork():
+    import zq_operator
+    zq_operator.run(print)
+else:
+    os.wait()
+"""
+
+
+def test_a_worker_that_is_forked_after_an_edit_still_has_the_old_module(tmp_path):
+    write(tmp_path, {"zq_operator.py": OPERATOR, "zq_plugin.py": PLUGIN, "main.py": SCHEDULER})
+    ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True)
+    assert "zq_plugin.py was changed after this process had loaded it" in ended.stderr

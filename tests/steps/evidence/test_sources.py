@@ -184,6 +184,10 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
     older = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
     Path(older.__file__).write_text(text)
     Path(older.__cached__).unlink(missing_ok=True)
+    with pytest.raises(ConfigError, match="was changed after this process had loaded it"):
+        older.main()
+    # Another loader may have rewritten the code, so the step runs.
+    older.__loader__ = None
     older.main()
     assert [form.sources for form in node.steps] == [None]
 

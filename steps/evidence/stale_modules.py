@@ -1,0 +1,121 @@
+"""Compares what a process has loaded from a file with the text that the file has now.
+
+Python does not keep the text of a module. It keeps the functions, the values, the running frames, and a cache on disk.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import marshal
+import os
+import sys
+import traceback
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from importlib.machinery import SourceFileLoader
+from inspect import currentframe, getattr_static
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Final
+
+_HEADER_BYTES: Final = 16
+"""The header of a file of byte code."""
+_WRAPPED: Final = ("__wrapped__", "function", "fn")
+"""Where decorators keep a function: `functools.wraps`, Airflow, Prefect."""
+_READING_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", "values"})
+
+
+def is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
+    """Whether the module with these global names was loaded from another text than its file has.
+
+    Args:
+        if_in_doubt: the answer for a difference that may have another cause, such as a tool that rewrites code.
+    """
+    if not if_in_doubt and type(names.get("__loader__")) is not SourceFileLoader:
+        return False
+    file = str(names["__file__"])
+    try:
+        text = Path(file).read_bytes()
+        tree, module = ast.parse(text), compile(text, file, "exec", dont_inherit=True)
+    except (OSError, SyntaxError, ValueError):
+        return True
+    return any(if_in_doubt or is_certain for is_certain in _differences(names, tree, module))
+
+
+def _differences(names: Mapping[str, object], tree: ast.Module, module: CodeType) -> Iterator[bool]:
+    """For each difference between a loaded module and a text: whether an edit is its only usual cause."""
+    written = [module]
+    for code in written:
+        written += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    for code in _loaded_code(names).difference(written):
+        # After a reload, a module still has the functions that were removed from its text.
+        yield any(code.co_qualname == other.co_qualname for other in written)
+    variables = _variables(tree)
+    for name, literal in _literals(tree).items():
+        value = names.get(name, literal)
+        if isinstance(literal, list | dict | set | tuple) and name in variables:
+            continue
+        if type(value) is not type(literal) or value != literal:
+            yield name not in variables
+    with contextlib.suppress(OSError, EOFError, ValueError):
+        cache = Path(str(names.get("__cached__")))
+        if marshal.loads(cache.read_bytes()[_HEADER_BYTES:]) != module:  # noqa: S302  Python's own cache
+            # An import of the present text would have replaced it.
+            yield not sys.dont_write_bytecode and os.access(cache.parent, os.W_OK)
+
+
+def _loaded_code(names: Mapping[str, object]) -> set[CodeType]:
+    """The code of a module's running frames, functions and methods."""
+    frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
+    loaded = {frame.f_code for frame in frames if frame.f_globals is names}
+    values, visited = list(names.values()), set[int]()
+    for value in values:
+        if id(value) in visited:
+            continue
+        visited.add(id(value))
+        if type(value) is FunctionType and value.__globals__ is names:
+            loaded.add(value.__code__)
+        values += _inner_values(value, names.get("__name__"))
+    return {code for code in loaded if code.co_filename == names["__file__"]}
+
+
+def _inner_values(value: object, module_name: object) -> Iterable[object]:
+    """The members of a class of this module, or the function behind a decorator. No code of the value runs."""
+    if issubclass(type(value), type):
+        return vars(value).values() if vars(value).get("__module__") == module_name else ()
+    if type(value) in (staticmethod, classmethod, property):
+        return [getattr(value, name, None) for name in ("__func__", "fget")]
+    return [getattr_static(value, name, None) for name in _WRAPPED]
+
+
+def _literals(tree: ast.Module) -> dict[str, object]:
+    """The literals that a text assigns last at its top level, without those that wait to be filled."""
+    expressions: dict[str, ast.expr] = {}
+    for statement in tree.body:
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
+            targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+            expressions |= {target.id: statement.value for target in targets if isinstance(target, ast.Name)}
+    literals: dict[str, object] = {}
+    for name, expression in expressions.items():
+        with contextlib.suppress(TypeError, ValueError):
+            literals[name] = ast.literal_eval(expression)
+    return {name: literal for name, literal in literals.items() if literal not in (None, [], {}, set[str]())}
+
+
+def _variables(tree: ast.Module) -> set[str]:
+    """The names that a text assigns twice, or whose lists and dictionaries it may change."""
+    changes = Counter[str]()
+    for node in ast.walk(tree):
+        match node:
+            case ast.Name(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                changed: ast.expr = node
+            case ast.Attribute() if node.attr not in _READING_METHODS:
+                changed = node.value
+            case _:
+                continue
+        while isinstance(changed, ast.Subscript):
+            changed = changed.value
+        if isinstance(changed, ast.Name):
+            changes[changed.id] += 1
+    return {name for name, count in changes.items() if count > 1}
