@@ -124,6 +124,8 @@ def _has_data(home: Home, made: Made, stamp: str) -> bool:
 def _over_limit(core: Core, question: Asked, offer: Offered) -> Standing | None:
     """The site counts by the time of its own records, because an asker can date a question back."""
     today, limit = start_of_day(core), offer.body.questions_per_day
+    if len(core.store.places("question", today - QUESTION_S_MAX, 0)) <= limit:
+        return None
     asked = questions(core, since=today - QUESTION_S_MAX, asker=question.member)
     of_table = [earlier for earlier in asked if earlier.body.table == offer.body.table]
     if len(of_table) <= limit:

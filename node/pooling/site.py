@@ -23,7 +23,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Remember
 from comity.node.core.core import Core
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.facts.questions import own_asset, own_versions, questions, why_not_taken
+from comity.node.facts.questions import own_asset, own_versions, why_not_taken
 from comity.node.facts.results import Made
 from comity.node.home import pool_files
 from comity.node.pooling import answers, offers, showing
@@ -252,23 +252,20 @@ class Site:
 
     async def follow(self, service: Service) -> None:
         """Prepare the answers to new questions, and look at the offered data, until cancelled."""
-        core, seen, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
+        core, last_place, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
         while True:
             await trio.sleep(PULL_EVERY_S)
-            offered, asked = await service.call(
-                lambda: list(map(core.holdings.state.count, ("offer", "question")))
-            )
-            if not offered:
+            if not await service.call(lambda: core.holdings.state.count("offer")):
                 continue
             if is_due := trio.current_time() >= look_at:
-                look_at = trio.current_time() + LOOK_EVERY_S
+                last_place, look_at = 0, trio.current_time() + LOOK_EVERY_S
                 await service.unharmed("this node", partial(self._look_at_data, service))
-            if is_due or asked != seen:
-                seen = asked
-                await service.unharmed("this node", partial(self._prepare, service, retries=is_due))
+            if places := await service.call(_open_questions, core, last_place):
+                last_place = places[-1]
+                await service.unharmed("this node", partial(self._prepare, service, places, retries=is_due))
 
-    async def _prepare(self, service: Service, *, retries: bool) -> None:
-        pages = _without_answer(service.core)
+    async def _prepare(self, service: Service, places: list[int], *, retries: bool) -> None:
+        pages = _without_answer(service.core, places)
         while (page := await service.call(lambda: next(pages, None))) is not None:
             for question in page:
                 failure = self.failures.get(question.id)
@@ -290,12 +287,18 @@ class Site:
                     log.warning("offer_misfit", table=offer.body.table)
 
 
-def _without_answer(core: Core) -> Iterator[list[Asked]]:
+def _open_questions(core: Core, after: int) -> list[int]:
+    """The places in the store of the questions that may still be open."""
+    return core.store.places("question", core.clock.now() - QUESTION_S_MAX, after)
+
+
+def _without_answer(core: Core, places: list[int]) -> Iterator[list[Asked]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
     if core.is_set_back or not showing.standing_offers(core):
         return
-    asked = questions(core, since=core.clock.now() - QUESTION_S_MAX)
-    while page := list(islice(asked, READ_TOGETHER)):
+    newest_first = reversed(places)
+    while some_places := list(islice(newest_first, READ_TOGETHER)):
+        page = core.holdings.get_all((row.id for row in core.store.at_places(some_places)), Question)
         unanswered = (
             question for question in page if not core.store.heads(own_asset(core, question, ANSWERS), "")
         )
