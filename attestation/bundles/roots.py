@@ -1,17 +1,21 @@
 """Roots: a small file that pins the coalition and the newest epoch that a verifier trusts.
 
-The verifier gets this file through another channel than the bundle. People compare its fingerprint. Nothing in a bundle
-can replace the file.
+The verifier gets this file through another channel than the bundle. People compare its fingerprint. A bundle can
+replace the file only for a verifier that knows the fingerprint.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Final
 
 from comity.protocol.encoding import Form, encode
+from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, VerificationError
+from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import Digest, Natural, ShortText, Timestamp, sha256
 from comity.protocol.limits import ROOTS_BYTES_MAX
+from comity.protocol.records import decode_body
 from comity.protocol.toml_document import ROOTS, Written, parse_toml
 from comity.protocol.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
 
@@ -45,6 +49,13 @@ class Roots(Form, frozen=True):
 def fingerprint(roots: Roots) -> bytes:
     """SHA-256 over the canonical encoding. People compare it."""
     return sha256(encode(roots))
+
+
+def roots_at(epochs: Sequence[SignedRecord], number: int) -> Roots:
+    """The roots that pin one epoch of a chain. Nothing is verified. Raises: DecodeError: the record is no epoch."""
+    pinned = epochs[number]
+    body = decode_body(pinned, Epoch)
+    return Roots(epochs[0].id, pinned.header.number, pinned.id, body.coalition_name, body.started)
 
 
 def require_fingerprint(given: str, roots: Roots, source: str = "roots.toml") -> None:

@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 
 from comity.attestation.authority.signing import holder_key_problem, key_problem
-from comity.attestation.bundles.roots import Roots
+from comity.attestation.bundles.roots import Roots, roots_at
 from comity.node.home.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
 from comity.node.home.owner_files import PUBLIC, read_file, write_file
 from comity.node.store.rows import coalition_of
@@ -189,15 +189,7 @@ class CoalitionFile:
         last = len(self.epochs) - 1
         if number is not None and not 0 <= number <= last:
             raise ConfigError(f"no epoch {number} is known here; there are 0 to {last}")
-        pinned = self.epochs[last if number is None else number]
-        body = decode_body(pinned, Epoch)
-        return Roots(
-            coalition=self.epochs[0].id,
-            epoch_number=pinned.header.number,
-            epoch=pinned.id,
-            name=body.coalition_name,
-            made=body.started,
-        )
+        return roots_at(self.epochs, last if number is None else number)
 
 
 _DIGEST: Final = Field(Annotated[bytes, Written(DIGEST, digest_of)])

@@ -57,11 +57,11 @@ def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning
     """Warnings about a coalition, from the published addresses of each of its members."""
     found = meeting(addresses.keys(), with_address(addresses))
     if found.apart:
-        why = "no member has an address"
+        why = ", because no member has an address"
         if any(addresses.values()):
-            why += " but the loopback. That works only if all nodes run on one machine"
+            why = f" across machines{why} but the loopback. That works only if all nodes run on one machine"
         hint = f"one member that the others can reach is enough: {ADD_ADDRESS}"
-        return [warning("addresses", "cannot_meet", f"{found.pairs()}, because {why}", hint)]
+        return [warning("addresses", "cannot_meet", f"{found.pairs()}{why}", hint)]
     if found.depends_on:
         said = f"every decision depends on {found.depends_on}: only it has an address, and the others meet through it"
         return [

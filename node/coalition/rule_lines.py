@@ -53,11 +53,11 @@ BASE_RULES: Final = """\
 // Rules of the policy in policy.toml. If no permit applies, everything is refused.
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
 @id("base-columns") permit(principal, action == Action::"include", resource is Column);
+"""
+PERSONAL_RULE: Final = """\
 
 // Drop personal columns from assets that leave the organization. policy.toml says which columns and assets these are.
 // docs/rules.md of Comity has more rules. docs/masking.md says how to mask a column instead.
-"""
-PERSONAL_RULE: Final = """\
 @id("personal-stays") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };

@@ -31,7 +31,7 @@ _HEADINGS: Final = {
     "persons": ("persons",),
     "values": ("values of {}",),
     "sum": ("sum of {}", "values in sum of {}", "mean of {}"),
-    "squares": ("variance of {}",),
+    "squares": ("variance of {}", "stddev of {}"),
     "bins": ("median of {}", "bins of {}"),
 }
 _CAUSES: Final = {
@@ -107,7 +107,8 @@ def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[
     if isinstance(cell, PooledBins):
         return _median_and_bins(column, cell) if column else ()
     if figure.kind == "squares":
-        return [_number(quotient(cell, 1))]
+        variance = quotient(cell, 1)
+        return [_number(variance), _number(variance and math.sqrt(variance))]
     total = _number(float(cell.total))
     is_float = column is not None and column.type == "float"
     return [

@@ -22,7 +22,7 @@ from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
-from comity.node.coalition.view import standing_of, taxonomy_of
+from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
 from comity.node.home.address import is_local
 from comity.node.maintenance.joining import Joined, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
@@ -214,6 +214,9 @@ def finish(at: Signer, hand: Hand, joined: Joined, automation: str) -> None:
             ) from exc
     else:
         tell(at, "Your pipelines need a credential in it:", f"  {later}")
+    for policy in policies_of(file, file.epochs[-1]).values():
+        for terms in policy.tables:
+            tell(at, "To answer questions, offer your data:", f"  comity offer FILE --as {word(terms.name)}")
     if at.as_json:
         print_json(value)
 

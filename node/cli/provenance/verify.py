@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -31,7 +32,7 @@ app = new_app()
     app,
     "verify",
     "comity verify survival.bundle --roots roots.toml",
-    "comity verify survival.bundle --roots roots.toml --fingerprint FINGERPRINT --json",
+    "comity verify wards.proof --fingerprint FINGERPRINT --json",
     "comity verify november --fingerprint FINGERPRINT",
     "comity verify december.zip --after november.zip --require enforced,whole,witnessed",
 )
@@ -47,8 +48,7 @@ def verify(
         str | None,
         option(
             "HEX",
-            "The fingerprint of the roots that you know, to compare: all 64 digits, or at least the first "
-            "32.",
+            "The fingerprint of the roots, which then need no file: all 64 digits, or at least the first 32.",
         ),
     ] = None,
     after: Annotated[
@@ -86,11 +86,17 @@ def verify(
                 f"{bundle} is not the folder of a report, which --after, --witness and --require need"
             )
         path = roots or place / "roots.toml"
-        if roots is None and not path.exists():
-            raise typer.BadParameter(
-                f"{bundle} is not the folder of a report: name the roots of a bundle with --roots FILE"
+        if roots is not None or path.exists():
+            pinned = _read_roots(
+                path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None
             )
-        pinned = _read_roots(path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None)
+        elif fingerprint is not None and not place.is_dir():
+            pinned = _roots_in(bundle, fingerprint)
+        else:
+            raise typer.BadParameter(
+                f"say which coalition {bundle} should come from, with --roots FILE or --fingerprint HEX."
+                " A member gets them from `comity coalition roots`"
+            )
         try:
             if place.is_dir():
                 from comity.node.cli.provenance.verify_report import Demands, verify_folder
@@ -119,6 +125,31 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
             roots = roots_with(fingerprint, path.parent, roots)
         require_fingerprint(fingerprint, roots, name)
     return roots
+
+
+def _roots_in(file: Path, digits: str) -> Roots:
+    """The roots with a fingerprint, among those of the epochs of a bundle or a proof."""
+    from comity.attestation.bundles.roots import require_fingerprint, roots_at
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
+
+    data, _ = read_file(file, BUNDLE_BYTES_MAX)
+    bundle = read_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
+    try:
+        epochs = decode_bundle(bundle).epochs
+        for number in range(len(epochs)):
+            with suppress(VerificationError):
+                roots = roots_at(epochs, number)
+                require_fingerprint(digits, roots)
+                return roots
+    except DecodeError as exc:
+        raise DecodeError(f"{file}: {_no_bundle(bundle, str(exc))}") from exc
+    raise Refused(
+        "roots_other",
+        f"{file} is from another coalition than this fingerprint, or older than it",
+        hint="a member gets earlier fingerprints from `comity coalition roots --epoch N`",
+    )
 
 
 def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:

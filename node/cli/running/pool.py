@@ -92,6 +92,8 @@ def pool(
 
     # Otherwise Python searches all of sqlglot and Arrow for garbage before it ends.
     atexit.register(gc.freeze)
+    # Arrow imports NumPy, whose idle threads would spin.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     client = _client(at)
     if tables or not sql:
         offered = pool_client.offered_tables(client)
@@ -167,20 +169,17 @@ def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Pat
     if proof is not None and outcome.proof is not None:
         asking.write_proof(outcome.proof, proof)
         lines.append(f"Wrote {proof}. It holds each site's answer, so keep it as confidential as they are.")
-        roots = "ROOTS" if client.is_worker else _roots(at, outcome.question.coalition, outcome.proof.bundle)
-        lines.append(f"Check it with: comity verify {word(proof)} --roots {roots}")
+        lines.append(
+            f"Check it with: comity verify {word(proof)} --fingerprint {_fingerprint(outcome.proof.bundle)}"
+        )
     show(_as_json(outcome), at.as_json, lambda console: _say(console, outcome, lines, is_cut=out is not None))
 
 
-def _roots(at: Here, coalition: str, bundle: bytes) -> str:
-    """The roots of the bundle's own epoch. The newest roots stop fitting it when the coalition changes."""
-    from dataclasses import replace
-
+def _fingerprint(bundle: bytes) -> str:
+    from comity.attestation.bundles.roots import fingerprint, roots_at
     from comity.protocol.bundle import decode_bundle
 
-    home = replace(at, coalition=coalition).hand().home
-    of_epoch = home.roots_of(len(decode_bundle(bundle).epochs) - 1)
-    return word(of_epoch if of_epoch.exists() else home.roots)
+    return fingerprint(roots_at(decode_bundle(bundle).epochs, -1)).hex()
 
 
 def _as_json(outcome: Outcome) -> dict[str, Any]:

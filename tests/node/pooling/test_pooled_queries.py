@@ -80,6 +80,17 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
     assert b"burns" not in pooled[2].read_bytes()
 
 
+def test_the_proof_and_a_fingerprint_are_enough(members, pooled):
+    def verify(coalition):
+        digits = members[1].comity("coalition", "roots", "--coalition", coalition)["fingerprint"]
+        return command_line.comity(
+            "verify", pooled[2], "--fingerprint", digits[:32], "--json", status=None
+        ).json
+
+    assert verify("study")["verified"]
+    assert verify("home")["error"]["code"] == "roots_other"
+
+
 def test_a_stranger_pools_the_answers_again(members, pooled):
     verify = ("verify", pooled[2], "--roots", roots(members[0]))
     verified = command_line.comity(*verify, "--json").json

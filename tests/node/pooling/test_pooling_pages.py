@@ -41,7 +41,8 @@ def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
         question, *table = first.splitlines()
         shown = command_line.comity(*shlex.split(question)[2:], "--home", institute.home).output.splitlines()
         assert [line.split() for line in shown[:3]] == [line.split() for line in table]
-        for line in proving.splitlines():
-            command_line.comity(*shlex.split(line)[2:], *["--home", institute.home] * ("verify" not in line))
+        pooling, verifying = proving.splitlines()
+        printed = command_line.comity(*shlex.split(pooling)[2:], "--home", institute.home).output
+        command_line.comity(*shlex.split(verifying.replace("FINGERPRINT", printed.split()[-1]))[2:])
         assert "visits_low" in Path("visits-by-sex.csv").read_text()
         assert list(run_script("pool.md", institute, monkeypatch)["wards"].ward) == ["cardiology", "icu"]

@@ -150,6 +150,7 @@ def test_an_officer_sees_all_of_an_answer():
         "values in sum of days": "20",
         "mean of days": "2.5",
         "variance of days": "4",
+        "stddev of days": "2",
         "median of age": "40",
         "bins of age": "below 40: 5; from 40 to below 41: 9; from 41: 6",
         "sites": "1 of 1",
