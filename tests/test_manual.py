@@ -39,8 +39,7 @@ NAMED_BY_RELEASES = (
 DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*\d)[0-9a-f]{7,8}\b(?!\.\.\.)")
 
 
-def is_forwarding(page: Path) -> bool:
-    return "\n# Moved\n" in page.read_text(encoding="utf-8")
+NAVIGATION, REDIRECTS = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").split("redirect_maps:")
 
 
 def test_the_reference_is_what_the_code_gives() -> None:
@@ -52,13 +51,14 @@ def test_the_reference_is_what_the_code_gives() -> None:
 
 
 def test_the_navigation_has_every_page() -> None:
-    listed = re.findall(r" (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
-    pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md") if not is_forwarding(page)]
+    listed = re.findall(r" (\S+\.md)$", NAVIGATION, re.MULTILINE)
+    pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]
     assert sorted(listed) == sorted(pages)
 
 
 def test_addresses_that_releases_name_lead_somewhere() -> None:
-    assert [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").is_file()] == []
+    moved = [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").is_file()]
+    assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
 
 
 def test_the_product_names_only_pages_and_headings_of_today() -> None:
@@ -73,7 +73,6 @@ def test_the_product_names_only_pages_and_headings_of_today() -> None:
     assert ("troubleshooting.md", "no-quorum") in named
     for name, heading in named:
         assert (DOCS / name).is_file(), name
-        assert not is_forwarding(DOCS / name), name
         text = (DOCS / name).read_text(encoding="utf-8").lower().replace(" ", "-")
         assert not heading or f"#-{heading}\n" in text, f"{name}#{heading}"
 
@@ -106,6 +105,7 @@ def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
 async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
+    assert "../troubleshooting.html#no-quorum" in (copy / "site/runbooks/no-quorum.html").read_text()
     wanted = {
         "masking": "masking.html",
         "k-anonymity": "masking.html",
