@@ -274,7 +274,7 @@ class Config:
     ] = False
     wait_default_s: Annotated[
         _WaitSeconds,
-        "This key has no effect: each step sets its own timeout. It must not exceed `max_s`.",
+        "This key has no effect: each step sets its own timeout.",
     ] = 60
     wait_max_s: Annotated[
         _WaitSeconds, "The seconds that one call of the local API may wait for a decision."
@@ -592,8 +592,6 @@ def _disagreement(config: Config) -> tuple[str, str] | None:
     """A field whose value contradicts another field, and the reason."""
     if member_of(config.node) != config.member:
         return "node", f"not under the organization {config.member}: spiffe://{config.member}/node/NAME"
-    if config.wait_default_s > config.wait_max_s:
-        return "wait_default_s", f"more than max_s, which is {config.wait_max_s}"
     if config.page_address and not config.page_listen:
         return "page_address", 'the proxy needs a port to ask: add listen = "127.0.0.1:8410" under [page]'
     if config.proxy_password_file and "@" not in config.proxy:
@@ -642,6 +640,8 @@ def format_config(config: Config) -> str:
     table = ""
     for each in fields(config):
         value, notes = getattr(config, each.name), get_args(fields_of(Config)[each.name].form)
+        if (each.name, value) == ("wait_default_s", each.default):
+            continue
         if each.name == "peers":
             lines += [
                 f"# {_PEERS}",

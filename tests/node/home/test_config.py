@@ -127,7 +127,10 @@ def test_whatever_is_written_is_read(config: Config) -> None:
 
 def test_a_newcomer_finds_every_key_explained() -> None:
     lines = format_config(Config(member=MEMBER, node=NODE)).splitlines()
+    assert not any("default_s" in line for line in lines)
     for field in dataclasses.fields(Config):
+        if field.name == "wait_default_s":
+            continue
         table = next(
             (
                 section
@@ -206,7 +209,6 @@ def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
         ),
         (f"{LEAST}[wait]\nmax_s = -1", "my.toml:4: wait.max_s: -1 is not an integer"),
         (f"{LEAST}[wait]\nmax_s = 1.5", "my.toml:4: wait.max_s: 1.5 is not an integer"),
-        (f"{LEAST}[wait]\nmax_s = 30", "my.toml:3: wait.default_s: more than max_s, which is 30"),
         (f'{LEAST}[peers]\n"{SOUTH}" = []', f"my.toml:4: peers.{SOUTH}: 0 addresses; it is a list of 1 to 8"),
         (
             f'{LEAST}[peers]\n"{SOUTH}" = ["h:0"]',
@@ -278,7 +280,6 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         {"store": "store.sqlite3"},
         {"automation": b"short"},
         {"wait_max_s": 601},
-        {"wait_default_s": 600, "wait_max_s": 599},
         {"peers": {"south": ("/ip4/192.0.2.7/tcp/1",)}},
         {"peers": {SOUTH: ("192.0.2.7:1",)}},
         {"peers": {f"spiffe://a{i}.example/n": ("/ip4/192.0.2.7/tcp/1",) for i in range(257)}},

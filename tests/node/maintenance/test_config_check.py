@@ -75,15 +75,15 @@ SETTINGS = [
     # A key that is unknown, misspelt, of another unit, or there twice.
     ("log_level =", "loglevel =", "loglevel", "unknown key; did you mean log_level?"),
     ("log_level =", "colour =", "colour", "unknown key; there are member, node, listen"),
-    ("default_s = 60", "default_ms = 60000", "wait.default_ms", "unknown key; did you mean default_s?"),
+    ("max_s = 600", "max_ms = 60000", "wait.max_ms", "unknown key; did you mean max_s?"),
     ("[wait]", "[waits]", "waits", "unknown key; did you mean wait?"),
     ('security = "noise"', 'listen = "127.0.0.1:1"', "listen", "it stands in this file already"),
     # A value of another type or unit, or beyond its bound.
     ('log_level = "info"', "log_level = 3", "log_level", '3 is not "debug", "info"'),
     ('log_level = "info"', 'log_level = "warn"', "log_level", "did you mean warning?"),
     ('security = "noise"', 'security = "nois"', "security", "did you mean noise?"),
-    ("default_s = 60", 'default_s = "60s"', "wait.default_s", "'60s' is not an integer from 0 to 600"),
-    ("default_s = 60", "default_s = 60000", "wait.default_s", "60000 is not an integer from 0 to 600"),
+    ("max_s = 600", 'max_s = "60s"', "wait.max_s", "'60s' is not an integer from 0 to 600"),
+    ("max_s = 600", "max_s = 60000", "wait.max_s", "60000 is not an integer from 0 to 600"),
     ("max_s = 600", "max_s = 6.5", "wait.max_s", "6.5 is not an integer"),
     # An address.
     ("/ip4/127.0.0.1/tcp/4101", "127.0.0.1", "listen", "'127.0.0.1' is not an address: host:port"),
