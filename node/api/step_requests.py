@@ -157,7 +157,7 @@ def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
     """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
     governance = core.holdings.governance() if is_challenged(core) else None
     measured = (form for form in forms if form.context is not None and form.outputs)
-    names = (name for f in measured for name in (*(o.asset for o in f.outputs), *(i.asset for i in f.inputs)))
+    names = {slot.asset for form in measured for slot in (*form.outputs, *form.inputs)}
     return governance is not None and any(governance.governs(asset_id(core, name)) for name in names)
 
 

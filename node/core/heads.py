@@ -12,8 +12,9 @@ Each realm has heads of its own, and the generations of a slot are numbered acro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
+from typing import TypeAlias
 
 from comity.attestation.machines.aftermath import standing_version
 from comity.attestation.machines.holdings import Holdings
@@ -26,6 +27,9 @@ from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 from comity.protocol.ways import APART
+
+Partitions: TypeAlias = str | Collection[str] | None
+"""One partition, several, or all."""
 
 
 def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
@@ -43,9 +47,14 @@ def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecor
                     yield Head(coalition, name, body.partition, body.generation, actuation.id)
 
 
-def generation_made(core: BaseCore, asset: str, partition: str) -> int:
-    """The highest generation of a slot that was promoted, over all realms; 0 if none was promoted."""
-    return max((head.generation for head in _highest(core, asset, partition)), default=0)
+def generations_made(cores: Iterable[BaseCore], asset: str, partitions: Collection[str]) -> dict[str, int]:
+    """The highest generation of some slots that was promoted, over all realms; 0 if none was promoted."""
+    made = dict.fromkeys(partitions, 0)
+    for core in cores:
+        for name in (asset, filed_as(asset, PREVIEWS)):
+            for head in _filed_heads(core, name, partitions):
+                made[head.partition] = max(head.generation, made[head.partition])
+    return made
 
 
 def is_previewed(core: BaseCore, asset: str) -> bool:
@@ -53,10 +62,13 @@ def is_previewed(core: BaseCore, asset: str) -> bool:
     return bool(core.store.heads(filed_as(asset, PREVIEWS), coalition=core.coalition, limit=1))
 
 
-def _highest(core: BaseCore, asset: str, partition: str | None) -> Iterator[Head]:
-    """The heads of production and of all previews together."""
-    for name in (asset, filed_as(asset, PREVIEWS)):
-        yield from core.store.heads(name, partition, coalition=core.coalition)
+def _filed_heads(core: BaseCore, name: str, partitions: Partitions) -> list[Head]:
+    if partitions is None or isinstance(partitions, str):
+        return core.store.heads(name, partitions, coalition=core.coalition)
+    # Most names have no heads in other coalitions and in previews.
+    if not core.store.heads(name, coalition=core.coalition, limit=1):
+        return []
+    return core.store.heads_of(name, partitions, core.coalition)
 
 
 def standing_heads(
@@ -93,9 +105,9 @@ def at_hand(core: BaseCore, head: Head) -> Head | None:
     return replace(head, generation=copied[0].body.generation, actuation=copied[0].id) if copied else None
 
 
-def own_heads(core: BaseCore, asset: str, partition: str | None, realm: str) -> list[Head]:
+def own_heads(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> list[Head]:
     """The versions of one realm alone that count as the newest of the slots of an asset, by partition."""
-    heads = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
+    heads = _filed_heads(core, filed_as(asset, realm), partitions)
     found = (standing(core.holdings, replace(head, asset=asset)) for head in heads)
     is_preview = realm != PRODUCTION and realm not in APART
     return [
@@ -114,13 +126,13 @@ def _is_over(holdings: Holdings, version: bytes) -> bool:
     return any(each.header.kind == "revocation" for each in holdings.adverse_about({intent.body.credential}))
 
 
-def replaced(core: BaseCore, asset: str, partition: str | None, realm: str) -> dict[str, bytes]:
+def replaced(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
     """The versions that the next ones made in a realm replace, by partition: the item's `previous`.
 
     Versions that are made in one of the less harmful ways name the version of production, but do not replace it.
     """
     of = PRODUCTION if realm in APART else realm
-    return {head.partition: head.actuation for head in own_heads(core, asset, partition, of)}
+    return {head.partition: head.actuation for head in own_heads(core, asset, partitions, of)}
 
 
 def standing(holdings: Holdings, head: Head) -> Head | None:
@@ -213,14 +225,11 @@ def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
 def _has_newer_outputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a version that an intent would make exists already, or the version that it would replace has changed."""
     for group in intent.body.classes:
-        # One query for each asset, because an intent may name thousands of its partitions.
-        only = group.items[0].partition if len(group.items) == 1 else None
-        made: dict[str, int] = {}
-        for head in _highest(core, group.asset, only):
-            made[head.partition] = max(head.generation, made.get(head.partition, 0))
-        before = replaced(core, group.asset, only, intent.header.realm)
+        partitions = {item.partition for item in group.items}
+        made = generations_made([core], group.asset, partitions)
+        before = replaced(core, group.asset, partitions, intent.header.realm)
         if any(
-            before.get(item.partition) != item.previous or item.generation <= made.get(item.partition, 0)
+            before.get(item.partition) != item.previous or item.generation <= made[item.partition]
             for item in group.items
         ):
             return True

@@ -535,6 +535,9 @@ class MemoryStore:
             ]
         return [head for _, head in sorted(found, key=lambda pair: pair[0])[: None if limit < 0 else limit]]
 
+    def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
+        return [head for head in self.heads(asset, coalition=coalition) if head.partition in partitions]
+
     def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
         with self._lock:
             self._require_open()

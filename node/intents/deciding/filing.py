@@ -24,10 +24,9 @@ from comity.node.client.problems import Refused
 from comity.node.core.code_notes import keep_sources
 from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
-from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of, run_of
+from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, assets_made, case_of, run_of
 from comity.node.intents.drafting.ways import Chosen
 from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.execution import Intent, Permit, Start
@@ -101,9 +100,7 @@ def file_step(
     with core.store.batch():
         core.store.save_intent(row)
         if form.sources is not None and form.orchestrator != ORCHESTRATOR:
-            keep_sources(
-                core, form.sources, {each.asset: asset_id(core, each.asset) for each in form.outputs}
-            )
+            keep_sources(core, form.sources, assets_made(core, form))
         waits = {"attests": has_device(core, form.context), "collects": _lacks_vouchers(core, drafted)}
         core.file(drafted.intent, drafted.offered, together=form.together, **waits)
         _let_begin(core, drafted.intent.id, form.run)

@@ -21,7 +21,7 @@ from comity.node.core.core import Core
 from comity.node.core.heads import newest_heads
 from comity.node.core.reach import OUT
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in
-from comity.node.intents.drafting.drafts import require_open
+from comity.node.intents.drafting.drafts import assets_made, require_open
 from comity.protocol.contradictions import Slot
 from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
@@ -183,8 +183,9 @@ def _with_earlier_versions(cores: Sequence[Core], form: StepForm, realm: str) ->
 
 def _outputs(core: Core, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
     forms: dict[str, list[OutputForm]] = {}
+    ids = assets_made(core, form)
     for output in form.outputs:
-        forms.setdefault(asset_id(core, output.asset), []).append(output)
+        forms.setdefault(ids[output.asset], []).append(output)
     outputs: dict[str, Output] = {}
     for asset, listed in forms.items():
         names = next((each.reads for each in listed if each.reads is not None), None)

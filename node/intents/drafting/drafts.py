@@ -6,9 +6,11 @@ credential, and its signature. Signed policy says which assets are governed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 import msgspec
@@ -24,7 +26,7 @@ from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
-from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
+from comity.node.core.heads import generations_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.bounds import require_bounds
 from comity.node.facts.evidence import sources_named
@@ -100,6 +102,11 @@ class Draft:
     vouchable: frozenset[bytes] = frozenset()
 
 
+def assets_made(core: Core, form: StepForm) -> dict[str, str]:
+    """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
+    return {name: asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)}
+
+
 def is_governed(core: Core, form: StepForm) -> bool:
     """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
 
@@ -112,7 +119,7 @@ def is_governed(core: Core, form: StepForm) -> bool:
     if isinstance(form, Share):
         return True
     require_open(core, form)
-    made = [asset_id(core, output.asset) for output in form.outputs]
+    made = assets_made(core, form).values()
     if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in made):
         return True
     return any(governance.governs(name) for name in [*made, *(asset_id(core, i.asset) for i in form.inputs)])
@@ -125,7 +132,7 @@ def require_open(core: Core, form: StepForm) -> None:
         Refused: `governance_missing`.
     """
     if core.coalitions.out:
-        made = [asset_id(core, output.asset) for output in form.outputs]
+        made = assets_made(core, form).values()
         if not made or not all(map(core.observed().covers, made)):
             core.coalitions.require_open([*made, *(asset_id(core, each.asset) for each in form.inputs)])
 
@@ -138,7 +145,7 @@ def is_observed(core: Core, form: StepForm) -> bool:
     observed = core.observed()
     if not observed.patterns or isinstance(form, Share):
         return False
-    made = [asset_id(core, output.asset) for output in form.outputs]
+    made = assets_made(core, form).values()
     if made and all(map(observed.covers, made)):
         return True
     governance = core.holdings.governance()
@@ -194,8 +201,14 @@ def missing_inputs(
 
 def columns_made(core: Core, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
-    listed = [_declared(core, each) for each in outputs]
+    listed = [_declared(core, alike[0]) for alike in _alike(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
+
+
+def _alike(outputs: Iterable[OutputForm]) -> Iterator[list[OutputForm]]:
+    """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
+    declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
+    return (list(alike) for _, alike in groupby(outputs, declarations))
 
 
 def run_of(form: StepForm) -> str:
@@ -215,14 +228,16 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     require_purpose(core, purpose, credential.body, is_known=isinstance(form, Share) and form.purpose_known)
     realm = realm_of(way) or realm_under(credential.body)
-    outputs = {asset_id(core, output.asset): output for output in form.outputs}
+    ids = assets_made(core, form)
+    outputs = {ids[output.asset]: output for output in form.outputs}
     classes = with_notes(core, _classes(core, form, realm), outputs, copies=copies_counted(core, form))
     code = id_in_form(form.code, "code")
+    digests = [sha256(encode(group)) for group in classes]
 
     def equal(digest: bytes) -> bytes:
         """Equal for intents that ask for the same work with this code."""
         asked = {
-            "classes": [sha256(encode(group)) for group in classes],
+            "classes": digests,
             "code": digest,
             "credential": credential.id,
             "job": form.job,
@@ -308,17 +323,19 @@ def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     origins = _origins(core, form, inputs)
     crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
     sources = sources_of(core, form)
-    groups: dict[_Slot, list[Item]] = {}
-    for output in form.outputs:
+    groups: dict[_Slot, list[str]] = {}
+    for alike in _alike(form.outputs):
+        output = alike[0]
         asset = asset_id(core, output.asset)
         slot = (asset, _declared(core, output), output.media_type, output.reversible, output.external_effect)
-        groups.setdefault(slot, []).append(_item(core, asset, output, realm))
+        groups.setdefault(slot, []).extend(output.partition for output in alike)
+    items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
     try:
         slots = _parents_first(sorted(groups), origins)
         return tuple(
             ItemClass(
                 asset=slot[0],
-                items=tuple(sorted(groups[slot], key=lambda item: item.partition)),
+                items=items[slot],
                 columns=slot[1],
                 inputs=origins[slot[0]].inputs if slot[0] in origins else inputs,
                 media_type=slot[2],
@@ -351,10 +368,10 @@ def _origins(core: Core, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _
 
     Records of the first edition cannot name them.
     """
-    naming = [output for output in form.outputs if output.reads is not None]
+    naming = [output for output, *_ in _alike(form.outputs) if output.reads is not None]
     if not naming or core.holdings.edition is Edition.FIRST:
         return {}
-    made = {asset_id(core, output.asset) for output in form.outputs}
+    made = set(assets_made(core, form).values())
     versions: dict[str, list[bytes]] = {}
     for each in inputs:
         record = core.holdings.get(each, Actuation)
@@ -393,24 +410,30 @@ def _declared(core: Core, output: OutputForm) -> tuple[str, ...]:
     return columns_listed(governance, asset_id(core, output.asset)) if governance is not None else ()
 
 
-def _item(core: Core, asset: str, output: OutputForm, realm: str) -> Item:
+def _require_partitions(asset: str, partitions: list[str]) -> None:
     try:
-        msgspec.convert(output.partition, Partition)
+        msgspec.convert(partitions, list[Partition])
     except msgspec.ValidationError as exc:
+        for partition in partitions if len(partitions) > 1 else ():
+            _require_partitions(asset, [partition])
         bound = (
             "a record names one in at most 255 characters, without line breaks and others that are not seen"
         )
-        raise Refused(
-            "form_invalid", f"partition {output.partition[:80]!r} of {asset}: {bound}", 422
-        ) from exc
+        raise Refused("form_invalid", f"partition {partitions[0][:80]!r} of {asset}: {bound}", 422) from exc
+
+
+def _items(core: Core, asset: str, partitions: list[str], realm: str) -> tuple[Item, ...]:
+    _require_partitions(asset, partitions)
     # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
-    made = max(
-        max(generation_made(each, asset, output.partition), each.store.copied) for each in core.coalitions
+    copied = max(other.store.copied for other in core.coalitions)
+    made = generations_made(core.coalitions, asset, partitions)
+    before = replaced(core, asset, partitions, realm)
+    return tuple(
+        Item(generation=max(made[name], copied) + 1, partition=name, previous=before.get(name))
+        for name in sorted(partitions)
     )
-    before = replaced(core, asset, output.partition, realm)
-    return Item(generation=made + 1, partition=output.partition, previous=before.get(output.partition))
 
 
 def _inputs(core: Core, form: StepForm, realm: str) -> tuple[bytes, ...]:

@@ -20,6 +20,7 @@ from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.lists import applied_to, lists_named, require_lists, unrecorded
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.deciders import newest_version
+from comity.node.intents.drafting.drafts import assets_made
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import decode, encode
 from comity.protocol.execution import Actuation, Intent
@@ -54,7 +55,7 @@ def _lists_by_output(core: Core, form: StepForm) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
     policies = (policy for each in core.coalitions.with_copy(core) for policy in each.policies)
     bundles = [each for each in policies if "_listed" in each.policy.rules]
-    made = {asset_id(core, output.asset) for output in form.outputs if bundles}
+    made = assets_made(core, form).values() if bundles else ()
     return {asset: sorted({name for each in bundles for name in _lists_of(each, asset)}) for asset in made}
 
 
