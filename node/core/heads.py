@@ -66,7 +66,7 @@ def _filed_heads(core: BaseCore, name: str, partitions: Partitions) -> list[Head
     if partitions is None or isinstance(partitions, str):
         return core.store.heads(name, partitions, coalition=core.coalition)
     # Most names have no heads in other coalitions and in previews.
-    if not core.store.heads(name, coalition=core.coalition, limit=1):
+    if len(partitions) > 1 and not core.store.heads(name, coalition=core.coalition, limit=1):
         return []
     return core.store.heads_of(name, partitions, core.coalition)
 

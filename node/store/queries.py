@@ -59,8 +59,8 @@ from comity.protocol.kinds import KINDS, Log
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64
 """Heads that are read at once to find names. The further partitions of the last asset are skipped."""
-_PARTITIONS_AT_ONCE: Final = 500
-"""Partitions that one query names. Older releases of SQLite take 999 parameters."""
+_PARTITIONS_AT_ONCE: Final = 200
+"""Partitions that one query names. SQLite searches the names of parameters one by one."""
 
 
 class Store(Database):
@@ -553,11 +553,13 @@ class Store(Database):
     def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         """The heads of some partitions of an asset, by partition."""
         names, heads = sorted(set(partitions)), list[Head]()
-        with self._reading() as connection:
-            for first in range(0, len(names), _PARTITIONS_AT_ONCE):
-                page = names[first : first + _PARTITIONS_AT_ONCE]
-                query = statements.HEADS_OF.format(",".join("?" * len(page)))
-                heads += [Head(*row) for row in connection.execute(query, (asset, coalition, *page))]
+        for first in range(0, len(names), _PARTITIONS_AT_ONCE):
+            page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_AT_ONCE])}
+            among = f"partition IN (:{', :'.join(page)})"
+            rows = self._matching(
+                statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
+            )
+            heads += [Head(*row) for row in rows]
         return heads
 
     def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:

@@ -117,10 +117,6 @@ HEADS: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset = :asset{} ORDER BY coalition, partition LIMIT :limit
 """
-HEADS_OF: Final = """
-SELECT coalition, asset, partition, generation, actuation FROM heads
-WHERE asset = ? AND coalition = ? AND partition IN ({}) ORDER BY partition
-"""
 HEADS_BELOW: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset > :first AND asset < :last AND coalition = :coalition ORDER BY asset, partition LIMIT :limit

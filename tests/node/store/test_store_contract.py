@@ -569,6 +569,7 @@ def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
     assert store.heads("a.example/c", coalition=heads[9].coalition) == heads[9:]
     assert store.heads("a.example/c", "", coalition=heads[9].coalition) == [heads[9]]
     assert store.heads("a.example") == []
+    assert store.heads_of("a.example/c", ["2026", "", "2027", ""], heads[9].coalition) == heads[9::2]
     first = min(COALITION, OTHER_COALITION)
     assert store.heads_below("a.example", first, limit=10) == [h for h in heads if h.coalition == first]
     assert store.heads_below("a.example", first, limit=2) == heads[:2]

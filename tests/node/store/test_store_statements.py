@@ -49,6 +49,7 @@ def all_statements(store: Store) -> list[str]:
         store.heads("a.example/b")
         store.heads("a.example/b", "")
         store.heads("a.example/b", "", coalition=X)
+        store.heads_of("a.example/b", ["p", "q"], X)
         store.withheld(skip=0, limit=1)
         store.withheld("a.example/b", skip=0, limit=1)
         store.observations()

@@ -1,0 +1,46 @@
+"""A step with many partitions is drafted in few queries, because votes wait meanwhile."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from comity.node.client import OutputForm
+from comity.node.client.problems import Refused
+from comity.node.facts.assets import asset_id
+from comity.node.intents.drafting.drafts import draft
+from comity.node.store.head_names import PREVIEWS, filed_as
+from comity.node.store.queries import Store
+from comity.node.store.rows import Head
+from comity.protocol.execution import Intent, Item
+from comity.protocol.identifiers import sha256
+from comity.protocol.records import decode_body
+from nodes import still
+from stepping import defaults, step
+from world import INSTITUTE, World
+
+
+def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
+    names, queries = [f"{number:03}" for number in range(500)], list[str]()
+    outputs = [OutputForm("plain/a", name, reversible=name != "007") for name in reversed(names)]
+    world = World()
+    with closing(Store(tmp_path / "store.sqlite3")) as store:
+        core, given = still(world, INSTITUTE, cast("Any", store)), defaults(world, INSTITUTE)
+        asset = asset_id(core, "plain/a")
+        with store.batch():
+            for name in names[2:]:
+                store.raise_head(Head(core.coalition, asset, name, int(name), sha256(name.encode())))
+            store.raise_head(Head(core.coalition, filed_as(asset, PREVIEWS), "001", 8, bytes(32)))
+        store._reader.set_trace_callback(queries.append)
+        intent = decode_body(draft(core, step("plain/a", outputs=outputs), given).intent, Intent)
+        assert 0 < len(queries) < 50
+        with pytest.raises(Refused, match="partition 'xxx"):
+            draft(core, step("plain/a", outputs=[*outputs, OutputForm("plain/a", "x" * 256)]), given)
+    items = [Item(generation=1, partition="000"), Item(generation=9, partition="001")]
+    items += [
+        Item(generation=int(name) + 1, partition=name, previous=sha256(name.encode())) for name in names[2:]
+    ]
+    assert [list(group.items) for group in intent.classes] == [[items[7]], items[:7] + items[8:]]
