@@ -38,7 +38,7 @@ WILDCARD: Final = "*"
 """Begins a name in `column_classes` that stands for all names with the same last words."""
 WORDS_MAX: Final = 4
 """Words that a wildcard can have. Each costs one more key for every column."""
-_BETWEEN_WORDS: Final = re.compile(r"[^A-Za-z\x80-\U0010ffff]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+_BETWEEN_WORDS: Final = re.compile(r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 """Only ASCII separates words, so that all versions of Unicode agree."""
 
 

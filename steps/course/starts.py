@@ -24,7 +24,6 @@ from comity.node.client import (
 )
 from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.key_forms import Keys
-from comity.node.client.subject_client import permit_values, send_index
 from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
@@ -126,6 +125,8 @@ def _values_of(
     )
     if not is_needed and len(form.inputs) <= 1:
         return None
+    from comity.node.client.subject_client import permit_values
+
     try:
         values = permit_values(client, answer.intent)
     except DENIED as exc:
@@ -195,6 +196,8 @@ class BegunOutput:
         """
         if found.subjects is None or self.answer.way == "dry_run":
             return found
+        from comity.node.client.subject_client import send_index
+
         index = send_index(
             self.client, self.start.start, self.permitted.partition, found.subjects, salted=found.salted
         )

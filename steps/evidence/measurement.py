@@ -67,6 +67,7 @@ _NEW_PROCESSES: Final = frozenset(
     b"PipesSubprocessClient ProcessPoolExecutor dask joblib multiprocessing ray subprocess".split()
 )
 """Code with such a word may start processes, which read the files again that this process has loaded."""
+_PIECE_BYTES: Final = 65_536
 _METADATA_FILES: Final = ("METADATA", "entry_points.txt")
 _BETWEEN: Final = bytes(byte for byte in range(128) if not chr(byte).isalnum() and byte != ord("_"))
 """Characters that are no part of a word of code."""
@@ -174,18 +175,27 @@ def _name_in_package(file: Path) -> str:
     return "/".join(file.parts[-1 - len(list(packages)) :])
 
 
-def _loaded_among(paths: Collection[str]) -> set[str]:
-    names = {path.rpartition(os.sep)[2] for path in paths}
-    alike = [file for file in module_files() if file.rpartition(os.sep)[2] in names] if names else []
-    return set(map(real_place, alike)).intersection(paths)
+def _loaded_among(paths: Collection[str]) -> frozenset[str]:
+    return _real_places(module_files()).intersection(paths)
+
+
+@functools.lru_cache(maxsize=1)
+def _real_places(files: frozenset[str]) -> frozenset[str]:
+    return frozenset(map(real_place, files))
 
 
 def real_place(file: str) -> str:
     """The path of a file, without links among its folders."""
-    folder, name = os.path.split(os.path.join(os.curdir, file))  # noqa: PTH118  # hundreds
-    return (
-        f"{(_real if folder.startswith(os.sep) else os.path.realpath)(folder).rstrip(os.sep)}{os.sep}{name}"
-    )
+    if file.startswith(os.sep):
+        return _real_file(file)
+    folder, _, name = file.rpartition(os.sep)
+    return f"{os.path.realpath(folder).rstrip(os.sep)}{os.sep}{name}"
+
+
+@functools.cache
+def _real_file(file: str) -> str:
+    folder, _, name = file.rpartition(os.sep)
+    return f"{_real(folder or os.sep).rstrip(os.sep)}{os.sep}{name}"
 
 
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:
@@ -322,8 +332,12 @@ class _Installed:
 
 
 def file_digest(path: str) -> bytes:
-    with Path(path).open("rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+    # `hashlib.file_digest` clears a large buffer for each file, and most files are small.
+    digest = hashlib.sha256()
+    with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # hundreds
+        while piece := file.read(_PIECE_BYTES):
+            digest.update(piece)
+    return digest.digest()
 
 
 @functools.cache
@@ -448,19 +462,14 @@ def module_files() -> frozenset[str]:
 
 def _loaded(root: Path, main: Path | None) -> frozenset[str]:
     """The files below a directory that this process has loaded as modules, by their path from there."""
-    loaded = _below(str(root.absolute()), module_files())
-    return loaded | _below.__wrapped__(str(root.absolute()), frozenset({str(main)})) if main else loaded
+    base = f"{_real(str(root.absolute()))}{os.sep}"
+    loaded = _below(base, _real_places(module_files()))
+    return loaded | _below.__wrapped__(base, frozenset({real_place(str(main))})) if main else loaded
 
 
 @functools.lru_cache(maxsize=1)
-def _below(root: str, paths: frozenset[str]) -> frozenset[str]:
-    base, below = f"{_real(root)}{os.sep}", set[str]()
-    for path in paths:
-        folder, _, file = path.rpartition(os.sep)
-        real = (_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)) + os.sep
-        if real.startswith(base):
-            below.add(real.removeprefix(base) + file)
-    return frozenset(below)
+def _below(base: str, places: frozenset[str]) -> frozenset[str]:
+    return frozenset(place.removeprefix(base) for place in places if place.startswith(base))
 
 
 @functools.cache

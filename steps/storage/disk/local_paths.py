@@ -14,7 +14,6 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import sidecar_of
 
 _ELSEWHERE: Final = re.compile(
     r"(:memory:|(?:md|motherduck|ducklake):|[a-z][a-z0-9+.-]+:(?=/))", re.IGNORECASE
@@ -73,6 +72,8 @@ def require_room(path: Path) -> None:
     Raises:
         ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
     """
+    from comity.steps.storage.disk.asset_folder import sidecar_of
+
     for each in (path, sidecar_of(path)):
         if os.path.isdir(each) and not os.path.islink(each):  # noqa: PTH112, PTH114  # raise nothing
             raise ConfigError(f"{each} is a folder, and a file belongs there: move it away")

@@ -27,10 +27,12 @@ NOT_NEEDED = (
     "comity.node.client.governance_forms",
     "comity.node.client.launch_forms",
     "comity.node.client.sql",
+    "comity.node.client.subject_client",
     "comity.protocol.envelope",
     "comity.protocol.execution",
     "comity.protocol.governance",
     "comity.steps.permits.column_copies",
+    "comity.steps.storage.disk.asset_folder",
     "comity.steps.storage.exchange.partner_copies",
 )
 DEFINITIONS = """\
