@@ -156,8 +156,9 @@ async def _hear_witnesses(service: Service) -> None:
 def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
     """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
     governance = core.holdings.governance() if is_challenged(core) else None
-    measured = (form for form in forms if form.context is not None and form.outputs)
-    names = {slot.asset for form in measured for slot in (*form.outputs, *form.inputs)}
+    measured = [form for form in forms if form.context is not None and form.outputs]
+    names = {output.asset for form in measured for output in form.outputs}
+    names.update(entry.asset for form in measured for entry in form.inputs)
     return governance is not None and any(governance.governs(asset_id(core, name)) for name in names)
 
 
