@@ -59,6 +59,8 @@ from comity.protocol.kinds import KINDS, Log
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64
 """Heads that are read at once to find names. The further partitions of the last asset are skipped."""
+_PARTITIONS_AT_ONCE: Final = 200
+"""Partitions that one query names. SQLite searches the names of parameters one by one."""
 
 
 class Store(Database):
@@ -547,6 +549,18 @@ class Store(Database):
         given = {"partition": partition, "coalition": coalition}
         rows = self._matching(statements.HEADS, given, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
+
+    def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
+        """The heads of some partitions of an asset, by partition."""
+        names, heads = sorted(set(partitions)), list[Head]()
+        for first in range(0, len(names), _PARTITIONS_AT_ONCE):
+            page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_AT_ONCE])}
+            among = f"partition IN (:{', :'.join(page)})"
+            rows = self._matching(
+                statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
+            )
+            heads += [Head(*row) for row in rows]
+        return heads
 
     def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
         """The first heads below a trust domain in one coalition, by asset and partition, after the asset `after`."""
