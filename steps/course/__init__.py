@@ -7,7 +7,7 @@
 4. Hand over: `Output.hand_over` compares a result with the loaded inputs (`comparing`), asks again if it has copies of
    classed columns (`second_intent`), and takes out what the permit withholds.
 5. Check: `Output.check` compares what the store holds with the permit, older rows included, and hashes it.
-6. Record: `Output.record` has the node sign what was seen.
+6. Record: `Output.record` has the node sign a record of the checked data.
 
 Each kind of store implements `Output`. `StagedOutput` writes where no reader looks, and promotes after the record. A
 version counts from its record on: if a process ends after it, the next reader or writer puts the version in place.

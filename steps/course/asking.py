@@ -29,7 +29,7 @@ FIRST_WAIT_S: Final = 5.0
 PAUSE_S_MIN: Final = 0.25
 PAUSE_S_MAX: Final = 5.0
 """Pauses between two requests about an undecided intent, if the node answers at once instead of waiting."""
-_FIXED: Final = "tier"
+_NEEDS_PREVIEW: Final = "tier"
 """A need that does not go away while a step waits: its code has to pass a preview first."""
 
 
@@ -60,25 +60,37 @@ def decided(
     answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S), policies=policies))
     for warning in answer.warnings:
         client.warn(warning)
-    pause_s, told = PAUSE_S_MIN, ""
-    while _may_change(answer) and (left_s := deadline - client.clock()) > 0:
-        if (needs := waits_for(answer)) != told:
+    pause_s, reported_needs = PAUSE_S_MIN, ""
+    while _may_change(answer):
+        left_s = deadline - client.clock()
+        has_time = left_s > 0
+        if not has_time:
+            break
+        needs = waits_for(answer)
+        if needs != reported_needs:
             tell(answer, needs, left_s)
-            told = needs
+            reported_needs = needs
         asked_at, wait_s = client.clock(), min(left_s, WAIT_SLICE_S)
         answer = client.step(answer.intent, wait_s)
-        if answer.outcome in UNDECIDED and client.clock() - asked_at < min(wait_s, PAUSE_S_MIN):
+        if answer.outcome not in UNDECIDED:
+            break
+        answered_at_once = client.clock() - asked_at < min(wait_s, PAUSE_S_MIN)
+        if answered_at_once:
             client.pause(min(pause_s, max(0.0, deadline - client.clock())))
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
     return answer
 
 
 def _may_change(answer: StepAnswer) -> bool:
-    """Whether an answer may change while the step waits. In a coalition of one no evidence becomes fresh."""
-    fixed = (_FIXED, "fresh") if len(answer.votes) == 1 else (_FIXED,)
-    return answer.outcome == "held" or (
-        answer.outcome == "defer" and all(need.code not in fixed for need in answer.needs)
-    )
+    """Whether waiting can help: votes are missing, or all needs can be met while the step waits."""
+    if answer.outcome == "held":
+        return True
+    if answer.outcome != "defer":
+        return False
+    # In a coalition of one, no evidence becomes fresh by waiting.
+    is_only_member = len(answer.votes) == 1
+    lasting_needs = (_NEEDS_PREVIEW, "fresh") if is_only_member else (_NEEDS_PREVIEW,)
+    return all(need.code not in lasting_needs for need in answer.needs)
 
 
 def waits_for(answer: StepAnswer) -> str:
@@ -90,7 +102,7 @@ def waits_for(answer: StepAnswer) -> str:
 
 
 def listed(terms: Sequence[TermForm]) -> str:
-    """Terms in one sentence."""
+    """Causes or needs in words, joined into one sentence."""
     return "; ".join(term.in_words() for term in terms) or "no reason given"
 
 

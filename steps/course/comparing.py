@@ -45,7 +45,7 @@ class Comparison:
     def __init__(self, client: PatientClient, answer: StepAnswer, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
         self._loaded: LoadedColumns | None = None
-        self._read: set[tuple[str, object]] = set()
+        self._noted_parts: set[tuple[str, object]] = set()
         self.refresh(answer)
 
     def refresh(self, answer: StepAnswer) -> None:
@@ -66,7 +66,7 @@ class Comparison:
 
     def note(self, asset: str, value: object, part: object) -> None:
         """Remember the values of a loaded input, unless this `part` of it was loaded before."""
-        if not self.has_classes or (asset, part) in self._read:
+        if not self.has_classes or (asset, part) in self._noted_parts:
             return
         from comity.steps.permits.column_copies import LoadedColumns
         from comity.steps.tables.arrow import shows_no_value
@@ -76,74 +76,106 @@ class Comparison:
         classes = [compared for of_output in self._compared.classes.values() for compared in of_output]
         columns = shows_no_value(lambda: list(columns_in_memory(value, unchanging=True)))()
         if columns:
-            self._read.add((asset, part))
+            self._noted_parts.add((asset, part))
         shows_no_value(self._loaded.add)(asset, columns, lambda name: bool(_classes_of(asset, name, classes)))
 
-    def _classed(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
+    def _classed_sources(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
         """The loaded columns from which an output could get classes, with these classes."""
-        loaded, classes = (
-            self._loaded.columns.values() if self._loaded else (),
-            self._compared.classes.get(asset, ()),
-        )
-        return {column: own for column in loaded if (own := _classes_of(column.asset, column.name, classes))}
+        classes = self._compared.classes.get(asset, ())
+        sources: dict[InputColumn, list[ComparedClass]] = {}
+        for column in self._loaded_columns():
+            if column_classes := _classes_of(column.asset, column.name, classes):
+                sources[column] = column_classes
+        return sources
+
+    def _loaded_columns(self) -> list[InputColumn]:
+        return list(self._loaded.columns.values()) if self._loaded else []
 
     def compares(self, asset: str) -> bool:
-        return bool(self._classed(asset))
+        """Whether an output has to be compared, because it could get a class from a loaded column."""
+        return bool(self._classed_sources(asset))
 
     def new_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
-        """The permitted columns of a table that have values of a class which the permit does not know in them.
+        """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
 
-        It warns of columns that may be copies, and of copies that an edition does not count.
+        It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
+
+        Raises:
+            UnwritableError: `column_copied`, if an unnamed index is a copy, or from `matches` or `require_apart`.
         """
+        from comity.steps.tables.column_values import UNNAMED_INDEX
+
+        copies = self._find_copies(output, form, table)
+        for copy in copies:
+            if copy.column == UNNAMED_INDEX:
+                text = (
+                    f"the index holds the values of `{copy.source}`. Name it, or remove it with"
+                    " reset_index(drop=True)"
+                )
+                raise unwritable("column_copied", text, column=copy.column, source=copy.source)
+        require_apart(output, copies, by_source=True)
+        for copy in (*self.copies, *copies):
+            if copy.asset == output.asset:
+                self._client.warn(
+                    f"{copy.in_words()} in {copy.asset}, so it gets the same classes and masks."
+                )
+        return copies
+
+    def _find_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
+        """Compare a table with the loaded inputs. Matches with the same column and source name merge into one copy."""
         from comity.steps.permits.column_copies import matches
         from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
 
-        classed, loaded = (
-            self._classed(output.asset),
-            list(self._loaded.columns.values() if self._loaded else ()),
-        )
+        classed = self._classed_sources(output.asset)
+        loaded = self._loaded_columns()
         known = {(copy.column, copy.source) for copy in self.copies if copy.asset == output.asset}
-        classed = {column: classes for column, classes in classed.items() if _is_meant(column, classed)}
+        classed = {
+            column: classes for column, classes in classed.items() if _counts_as_source(column, classed)
+        }
 
-        def declared(name: str) -> list[str]:
-            return [
-                source for note in form.column_notes if named([note.name], name) for source in note.sources
-            ]
-
-        def earlier(name: str) -> list[InputColumn]:
-            whole = (copy for copy in self._compared.earlier if copy.is_whole)
-            names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
-            return [source for source in lacking(name) if source.name in names]
+        def declared_sources(name: str) -> list[str]:
+            notes = (note for note in form.column_notes if named([note.name], name))
+            return [source for note in notes for source in note.sources]
 
         @cache
-        def lacking(name: str) -> dict[InputColumn, list[ComparedClass]]:
-            if name != UNNAMED_INDEX and not allowed_names([name], output, any_case):
+        def unjudged_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
+            """The input columns that would give this output column new classes, with these classes."""
+            is_withheld = name != UNNAMED_INDEX and not allowed_names([name], output, any_case)
+            if is_withheld:
                 return {}
-            return {
-                source: classes
-                for source in classed
-                if (name, source.name) not in known
-                if (classes := list(_lacking(name, declared(name), source.name, classed[source])))
-            }
+            sources: dict[InputColumn, list[ComparedClass]] = {}
+            for source, source_classes in classed.items():
+                if (name, source.name) in known:
+                    continue
+                unjudged = list(_unjudged_classes(name, declared_sources(name), source.name, source_classes))
+                if unjudged:
+                    sources[source] = unjudged
+            return sources
+
+        def earlier_sources(name: str) -> list[InputColumn]:
+            """The unjudged sources that this column copied whole in recent runs. A small table cannot show that."""
+            whole = (copy for copy in self._compared.earlier if copy.is_whole)
+            names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
+            return [source for source in unjudged_sources(name) if source.name in names]
 
         copies: dict[tuple[str, str], ColumnCopy] = {}
-        for match in matches(columns_computed(table), loaded, lambda name: list(lacking(name)), earlier):
-            if copy := self._counted(output.asset, match, lacking(match.column)[match.source]):
+        for match in matches(
+            columns_computed(table), loaded, lambda name: list(unjudged_sources(name)), earlier_sources
+        ):
+            if copy := self._copy_or_warn(output.asset, match, unjudged_sources(match.column)[match.source]):
                 other = copies.get((copy.column, copy.source), copy)
-                classes, is_whole = sorted({*copy.classes, *other.classes}), copy.is_whole or other.is_whole
+                classes = sorted({*copy.classes, *other.classes})
+                is_whole = copy.is_whole or other.is_whole
                 copies[copy.column, copy.source] = replace(copy, classes=classes, is_whole=is_whole)
-        new = [copies[names] for names in sorted(copies)]
-        for copy in (copy for copy in new if copy.column == UNNAMED_INDEX):
-            text = f"the index holds the values of `{copy.source}`. Name it, or remove it with reset_index(drop=True)"
-            raise unwritable("column_copied", text, column=copy.column, source=copy.source)
-        require_apart(output, new, by_source=True)
-        for copy in (copy for copy in (*self.copies, *new) if copy.asset == output.asset):
-            self._client.warn(f"{copy.in_words()} in {copy.asset}, so it gets the same classes and masks.")
-        return new
+        return [copies[names] for names in sorted(copies)]
 
-    def _counted(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
-        """The copy that a match stands for; None if it only gives a warning."""
-        classes = [compared for compared in classes if _key(match.column) not in compared.plain]
+    def _copy_or_warn(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
+        """The copy that a match stands for, with the classes that need a decision.
+
+        Returns None, and at most warns, in three cases: the policy lists the column as plain, the match may be chance,
+        or all classes belong to coalitions whose edition knows no copies.
+        """
+        classes = [compared for compared in classes if _exact_key(match.column) not in compared.plain]
         counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
         copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
         if not classes:
@@ -169,51 +201,57 @@ class Comparison:
         return copy if counted else None
 
 
-def _is_meant(column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]) -> bool:
-    """Whether a column counts as classed. If one input has a classed `name`, a replacement means no other `name`."""
-    alike = [other for other in classed if any_case(other.name) == any_case(column.name)]
-    with_class = [other for other in alike if any(compared.column_class for compared in classed[other])]
-    return column in (with_class or alike)
+def _counts_as_source(column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]) -> bool:
+    """Whether copies of an input column are searched for.
+
+    A replacement names a column without its input, so it matches that name in all inputs. If some of these columns
+    have a class, only they count. Otherwise all of them count.
+    """
+    same_name = [other for other in classed if any_case(other.name) == any_case(column.name)]
+    with_class = [other for other in same_name if any(compared.column_class for compared in classed[other])]
+    return column in (with_class or same_name)
 
 
-def _keys(name: str) -> set[str]:
+def _matching_keys(name: str) -> set[str]:
+    """The keys, in hex, of a column's name, of that name without a join's ending, and of matching wildcards."""
     return {key.hex() for key in keys_of(column_spelled(name))}
 
 
-def _key(name: str) -> str:
+def _exact_key(name: str) -> str:
     return column_key(column_spelled(name)).hex()
 
 
 def _classes_of(asset: str, name: str, classes: Iterable[ComparedClass]) -> list[ComparedClass]:
     """The classes that a column of an input has. An own input is named without its member."""
     asset = asset_spelled(asset)
-    return [
-        compared
-        for compared in classes
-        for read, keys in compared.read.items()
-        if read == ANY_INPUT or asset in (read, read.partition("/")[2])
-        if not _keys(name).isdisjoint(keys)
-    ]
+    column_classes: list[ComparedClass] = []
+    for compared in classes:
+        for input_id, keys in compared.read.items():
+            is_this_input = input_id == ANY_INPUT or asset in (input_id, input_id.partition("/")[2])
+            if is_this_input and not _matching_keys(name).isdisjoint(keys):
+                column_classes.append(compared)
+    return column_classes
 
 
-def _lacking(
+def _unjudged_classes(
     name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
 ) -> Iterator[ComparedClass]:
     """The classes of a source that the voters have not considered for a column with this name and declared sources."""
-    is_judged = any(_key(source) in _keys(origin) for origin in (name, *declared))
+    voters_know_source = any(_exact_key(source) in _matching_keys(origin) for origin in (name, *declared))
     for compared in classes:
-        if _key(name) in compared.settled:
+        if _exact_key(name) in compared.settled:
             continue
         # A replacement follows neither a declared source nor the ending that a join adds.
         if compared.column_class == REPLACED:
-            if _key(source) in compared.read[ANY_INPUT] and _key(source) != _key(name):
+            is_source_replaced = _exact_key(source) in compared.read[ANY_INPUT]
+            if is_source_replaced and _exact_key(source) != _exact_key(name):
                 yield compared
-        elif not is_judged and _keys(name).isdisjoint(compared.settled):
+        elif not voters_know_source and _matching_keys(name).isdisjoint(compared.settled):
             yield compared
 
 
 def require_apart(output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False) -> None:
-    """Refuse a column with some classed values among others, if a permit withholds or replaces such values.
+    """Refuse a column that mixes classed and other values, if a permit withholds or replaces the classed values.
 
     Args:
         by_source: whether the permit knows only the source's name, and not the column's.
@@ -221,10 +259,14 @@ def require_apart(output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_s
     Raises:
         UnwritableError: `column_copied`.
     """
-    for copy in (copy for copy in copies if copy.asset == output.asset and not copy.is_whole):
+    for copy in copies:
+        is_partial_copy = copy.asset == output.asset and not copy.is_whole
+        if not is_partial_copy:
+            continue
         name = copy.source if by_source else copy.column
-        # A list of columns says nothing of the classes of other names.
-        is_withheld = not allowed_names([name], output, any_case) and not (by_source and output.columns)
+        # A permit's list has only the output's columns. A source that it lacks may still be allowed.
+        can_tell_by_name = not (by_source and output.columns)
+        is_withheld = not allowed_names([name], output, any_case) and can_tell_by_name
         if is_withheld or replaced_names([name], output):
             text = (
                 f"{copy.in_words()}, which the permit {'withholds' if is_withheld else 'replaces'}. Remove these"

@@ -87,7 +87,7 @@ class Course:
     _begun_at: float | None = None
     """When the work began, by the monotonic clock."""
     _loaded: LoadedFiles | None = None
-    _slots: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
+    _output_index: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
     """An answer, and its outputs by asset and partition."""
 
     # The decision
@@ -103,12 +103,14 @@ class Course:
 
     def listed(self, asset: str, partition: str) -> PermittedOutput | None:
         """An output of the newest answer, by its name with or without the member; None if there is none."""
-        answer, outputs = self._slots
+        answer, outputs = self._output_index
         if answer is not self.answer:
-            # A step can have many partitions, so they are not searched.
-            outputs = {(each.asset.partition("/")[2], each.partition): each for each in self.answer.outputs}
-            outputs |= {(each.asset, each.partition): each for each in self.answer.outputs}
-            self._slots = self.answer, outputs
+            # A step can have many partitions, so the outputs are indexed once for each answer.
+            outputs = {
+                (output.asset.partition("/")[2], output.partition): output for output in self.answer.outputs
+            }
+            outputs |= {(output.asset, output.partition): output for output in self.answer.outputs}
+            self._output_index = self.answer, outputs
         return outputs.get((asset_spelled(asset), partition))
 
     def permitted(self, asset: str, partition: str) -> PermittedOutput:
@@ -142,7 +144,8 @@ class Course:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
         credential = self.form.credential
         preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
-        if preview and self.form.outputs and not is_branch_deployment(os.environ):
+        is_writing_preview = preview and self.form.outputs
+        if is_writing_preview and not is_branch_deployment(os.environ):
             text = f"no policy covers these outputs, so {preview} would put them in the place of production's"
             raise StepRefused(
                 text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
@@ -160,24 +163,25 @@ class Course:
         asset, governed = asset_spelled(asset), self.answer.governed_inputs
         if governed is None or asset in governed:
             return True
-        stated = {asset_spelled(name) for name in {each.asset for each in self.form.inputs}}
+        input_names = {input_form.asset for input_form in self.form.inputs}
+        stated = set(map(asset_spelled, input_names))
         return any(name.partition("/")[2] == asset for name in governed if name not in stated)
 
     def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`."""
-        found = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
-        if found.sealed is not None and self._only_checks:
-            for wider in (None, partition):
-                if found.sealed[0] in self.keyring.fetch(
-                    [asset.name], to_check=found.actuation, same_bytes_in=wider
-                ):
-                    break
-            found = opened(found, self.keyring.keys.get)
-        found = opened(found, self.key_of if self.has_permit else None)
-        self.reads[asset.name, partition] = found.actuation
+        version = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
+        if version.sealed is not None and self._only_checks:
+            heading, _ = version.sealed
+            keys = self.keyring.fetch([asset.name], to_check=version.actuation)
+            if heading not in keys:
+                # The file may have the same plaintext as the recorded version, under another key.
+                self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
+            version = opened(version, self.keyring.keys.get)
+        version = opened(version, self.key_of if self.has_permit else None)
+        self.reads[asset.name, partition] = version.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
-        return found
+        return version
 
     def recorded_as(self, asset: str, partition: str) -> str:
         """The media type of the version that `read` will want. It says how to hash the data.
@@ -195,6 +199,7 @@ class Course:
 
     @property
     def _only_checks(self) -> bool:
+        """Whether the step only runs checks. It then reads without a permit, also versions whose check has failed."""
         return bool(self.form.checks) and not self.form.outputs and not self.has_permit
 
     # Keys
@@ -215,7 +220,7 @@ class Course:
 
     def seals(self, asset: str) -> bool:
         """Whether an own output has to be written sealed."""
-        return any(each.partition("/")[2] == asset_spelled(asset) for each in self.answer.sealed)
+        return any(asset_id.partition("/")[2] == asset_spelled(asset) for asset_id in self.answer.sealed)
 
     def key_of(self, heading: Heading) -> bytes | None:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
@@ -228,19 +233,20 @@ class Course:
     def own_key(self) -> tuple[Heading, bytes]:
         """The heading and the key for values that pass between the processes of this step."""
         if self._own_key is None or self._own_key[0] != self.answer.intent:
-            (found,) = self.keyring.fetch(under=self.answer, own=True).items()
-            self._own_key = self.answer.intent, found
+            (heading_and_key,) = self.keyring.fetch(under=self.answer, own=True).items()
+            self._own_key = self.answer.intent, heading_and_key
         return self._own_key[1]
 
     def _fetch_keys(self, *also: str) -> None:
         """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
-        stated = {asset_spelled(each.asset) for each in self.form.inputs if self.answer.sealed_inputs}
-        sealed = (
-            name for name in self.answer.sealed_inputs if name in stated or name.partition("/")[2] in stated
-        )
-        if wanted := {(self.answer.intent, name) for name in (*sealed, *also)} - self._keys_asked:
-            self.keyring.fetch(sorted(name for _, name in wanted), under=self.answer)
-            self._keys_asked |= wanted
+        sealed = self.answer.sealed_inputs
+        inputs = self.form.inputs if sealed else ()
+        stated = {asset_spelled(input_form.asset) for input_form in inputs}
+        stated_sealed = (name for name in sealed if name in stated or name.partition("/")[2] in stated)
+        unasked = {(self.answer.intent, name) for name in (*stated_sealed, *also)} - self._keys_asked
+        if unasked:
+            self.keyring.fetch(sorted(name for _, name in unasked), under=self.answer)
+            self._keys_asked |= unasked
 
     # The start
 
@@ -266,7 +272,7 @@ class Course:
             except UnwritableError as exc:
                 text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
                 raise StepRefused(text, [exc.cause], self.answer) from exc
-        # A long step outlasts its permit.
+        # Keys are given only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
         self.answer, self._begun = begin_work(
             self.client,
@@ -294,7 +300,7 @@ class Course:
             raise StepRefused(f"{what} was not begun", [cause], self.answer)
         return begun
 
-    def _held_code(self, code: CodeMeasurement) -> CodeMeasurement:
+    def _code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
         return code if self.answer.holds_sources else replace(code, sources=())
 
@@ -305,13 +311,13 @@ class Course:
             UnwritableError: files of the code have changed.
         """
         if self.code is not None:
-            require_unchanged(self._held_code(self.code), self._loaded)
+            require_unchanged(self._code_to_check(self.code), self._loaded)
 
     # Copies of classed columns
 
     def comparison(self) -> Comparison:
         if self._comparison is None:
-            are_recorded = all(map(self.verifies, {entry.asset for entry in self.form.inputs}))
+            are_recorded = all(map(self.verifies, {input_form.asset for input_form in self.form.inputs}))
             self._comparison = Comparison(self.client, self.answer, are_inputs_recorded=are_recorded)
         return self._comparison
 
@@ -335,7 +341,10 @@ class Course:
             return value
         forms = (form for form in self.form.outputs if asset_spelled(form.asset) == asset_spelled(asset))
         form = next((form for form in forms if self.listed(asset, form.partition)), None)
-        if form is None or not comparison.compares((output := self.permitted(asset, form.partition)).asset):
+        if form is None:
+            return value
+        output = self.permitted(asset, form.partition)
+        if not comparison.compares(output.asset):
             return value
         from comity.steps.tables.column_values import read_twice
 
@@ -347,11 +356,11 @@ class Course:
         return value
 
     def _decide_again(self, copies: list[ColumnCopy]) -> None:
-        """Begin the outputs that have no record yet again, under a second intent."""
-        left = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
-        form = second_form(self.form, self.answer, left, self.done, copies)
+        """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit."""
+        unrecorded = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
+        form = second_form(self.form, self.answer, unrecorded, self.done, copies)
         self.say_failed([SUPERSEDED])
-        answer = asked_again(self.client, form, self.answer, left, self.wait_max_s)
+        answer = asked_again(self.client, form, self.answer, unrecorded, self.wait_max_s)
         answer, begun = begin_work(
             self.client,
             form,
@@ -361,7 +370,9 @@ class Course:
             copied_from=self.copied_from,
             sealing=(self.sealable, self.keyring),
         )
-        others = (output for output in self.answer.outputs if (output.asset, output.partition) not in left)
+        others = (
+            output for output in self.answer.outputs if (output.asset, output.partition) not in unrecorded
+        )
         self.answer = replace(answer, outputs=[*others, *answer.outputs])
         self._begun |= begun
 
@@ -374,7 +385,7 @@ class Course:
             UnwritableError: this version of Comity cannot meet an obligation of the permit.
             ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
         """
-        permitted = [self.permitted(slot.name, slot.partition) for slot in slots if self.has_permit]
+        permitted = [self.permitted(slot.name, slot.partition) for slot in slots] if self.has_permit else []
         store.require_place(kept_in(self.answer), slots, permitted)
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
@@ -394,7 +405,8 @@ class Course:
         Raises:
             StepError: a version is not recorded. Those before it may be.
         """
-        if self.code is not None and (changed := self._held_code(self.code).changed_source()):
+        changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
+        if changed:
             cause = TermForm("context_drifted", message=f"{changed} was changed during the work")
             text = f"the result of step {self.name} was stored and is not recorded: {cause.message}. Run it again"
             raise WriteRefused(text, [cause], self.answer)
@@ -422,7 +434,7 @@ class Course:
     # A failure
 
     def say_failed(self, codes: Sequence[str] = ()) -> None:
-        """Tell the node that the work has failed, for OpenLineage. Nobody waits for a node that is away."""
+        """Tell the node that the work has failed, for OpenLineage. If the node is offline, do not wait or retry."""
         if self.answer.permit:
             # An earlier release of the node does not know this request.
             with contextlib.suppress(NodeError):
@@ -453,7 +465,9 @@ class Course:
             codes=[TermForm("input_restricted").code],
             inputs=reads,
         )
-        for sentence in say_refused(PatientClient(self.client, 0.0), form) if reads else ():
+        if not reads:
+            return
+        for sentence in say_refused(PatientClient(self.client, 0.0), form):
             error.add_note(f"Comity: the input {sentence}")
 
     def worked_ms(self) -> int:

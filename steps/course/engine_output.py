@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class EngineOutput(KeptOutput):
-    """Its value is a query or a frame of Spark, unless the step has written the table by itself."""
+    """A table in an engine. `value` is a query or a frame of Spark, unless the step has written the table itself."""
 
     _published: Published | None = None
 

@@ -22,7 +22,7 @@ from comity.steps.tables.formats import UnwritableError
 
 DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
-_PASSING: Final = (
+_TEMPORARY_CAUSES: Final = (
     "context_drifted",
     "epoch_unknown",
     "intent_expired",
@@ -30,7 +30,7 @@ _PASSING: Final = (
     "restore_unconfirmed",
     "writer_offline",
 )
-"""Causes of refusals that a later attempt need not meet."""
+"""Causes of refusals that may be gone at a later attempt."""
 _OUTAGES: Final = (
     errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
     errno.ETIMEDOUT,
@@ -79,8 +79,8 @@ class StepError(ComityError):
     def retryable(self) -> bool:  # type: ignore[override]
         """Whether the same step may pass later, as after an approval, or an outage of the node or a database."""
         if self.node_error is not None:
-            return self.node_error.retryable or any(map(_may_pass, self.causes))
-        return self.outcome != "refuse" or any(map(_may_pass, self.causes))
+            return self.node_error.retryable or any(map(_is_temporary, self.causes))
+        return self.outcome != "refuse" or any(map(_is_temporary, self.causes))
 
     @property
     def codes(self) -> list[str]:
@@ -134,15 +134,15 @@ class NodeUnavailable(StepError):
     """The node gave no answer. That says nothing about the step, so a retry may help."""
 
 
-def _may_pass(cause: TermForm) -> bool:
+def _is_temporary(cause: TermForm) -> bool:
     if cause.code == "lineage_of_another":
         # The store has another generation: the input was replaced, or its copy has not arrived yet.
         return "found" in cause.parameters
-    return cause.code in _PASSING
+    return cause.code in _TEMPORARY_CAUSES
 
 
 def _is_outage(error: BaseException | None) -> bool:
-    """Whether an error of a store, or the error that it reports, may pass by itself."""
+    """Whether an error of a store, or the error that it reports, may go away by itself."""
     if isinstance(error, ComityError):
         return error.retryable or _is_outage(error.__cause__)
     return isinstance(error, OSError) and error.errno in _OUTAGES
@@ -157,7 +157,7 @@ def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefu
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
-    # The node does not get the words of an engine.
+    # Local errors are reported to the node, which must not get an engine's error text.
     return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 
 
@@ -187,7 +187,9 @@ def unanswered(
 
 def unavailable(what: str, error: ComityError) -> NodeUnavailable:
     """The error of a step whose node could not be asked; `what` says what that prevents."""
-    of_node = error if isinstance(error, NodeError) else None
-    cause = TermForm(of_node.code if of_node is not None else "config_wrong", message=str(error))
-    details = {"hint": of_node.hint if of_node is not None else ""}
-    return NodeUnavailable(f"{what}: {error}", [cause], is_local=False, details=details, node_error=of_node)
+    node_error = error if isinstance(error, NodeError) else None
+    cause = TermForm(node_error.code if node_error is not None else "config_wrong", message=str(error))
+    details = {"hint": node_error.hint if node_error is not None else ""}
+    return NodeUnavailable(
+        f"{what}: {error}", [cause], is_local=False, details=details, node_error=node_error
+    )

@@ -62,7 +62,10 @@ class Keyring:
         own: bool = False,
         same_bytes_in: str | None = None,
     ) -> Keys:
-        """Get the keys that a `KeysForm` names, under the permit of an answer, and keep them. Returns the new ones.
+        """Ask the node for keys, and add them to `keys`. Returns the keys of this request.
+
+        `under` is the decision that permits the read; its permit is renewed if it lapses during the wait for a writer.
+        `KeysForm` explains the other arguments.
 
         Raises:
             StepError: a key is refused, or a writer has not answered in time.
@@ -70,30 +73,34 @@ class Keyring:
         client, what = self.client, f"no key is given for {', '.join(assets) or 'the values between ops'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
         form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
-        deadline, renewals, told = client.clock() + self.wait_max_s, 0, ""
+        deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
         while True:
             try:
-                said = client.keys(form)
+                answer = client.keys(form)
             except NodeError as exc:
-                if exc.code != "permit_expired" or (renewals := renewals + 1) > RENEWALS_MAX:
+                may_renew = exc.code == "permit_expired" and renewals < RENEWALS_MAX
+                if not may_renew:
                     raise unanswered(ReadRefused, what, exc) from exc
+                renewals += 1
                 client.pause(PAUSE_S)
                 form = replace(form, permit=self.renew().permit)
                 continue
-            if not said.waits_for:
+            if not answer.waits_for:
                 break
-            writers, left_s = " and ".join(said.waits_for), deadline - client.clock()
+            writers, left_s = " and ".join(answer.waits_for), deadline - client.clock()
             if left_s <= 0:
                 text = (
                     f"{what}: only {writers} can give it, and has not answered within {self.wait_max_s:g} s"
                 )
                 raise StepDeferred(text, [TermForm("writer_offline", {"member": writers}, message=text)])
-            if writers != told:
+            if writers != reported_writers:
                 client.warn(
                     f"the step waits {left_s:.0f} s at most for {writers}, for the keys of its sealed inputs"
                 )
-                told = writers
+                reported_writers = writers
             client.pause(min(PAUSE_S, left_s))
-        new = {heading: key for each in said.wrapped for heading, key in self.unwrap(each).items()}
-        self.keys |= new
-        return new
+        new_keys = {
+            heading: key for wrapped in answer.wrapped for heading, key in self.unwrap(wrapped).items()
+        }
+        self.keys |= new_keys
+        return new_keys

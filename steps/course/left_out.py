@@ -12,35 +12,43 @@ from comity.steps.permits.names import any_case
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
 
 
-def _replacements(version: NewVersion) -> Iterator[str]:
+def _replacements_in_words(version: NewVersion) -> Iterator[str]:
     """The replacements of a permit in words, without the columns that were dropped."""
-    dropped = set(
-        map(any_case, version.restricted.columns_withheld if version.restricted is not None else ())
-    )
-    for term in (term for term in version.permitted.obligations if term.code in REPLACEMENTS):
+    withheld = version.restricted.columns_withheld if version.restricted is not None else ()
+    dropped = set(map(any_case, withheld))
+    for term in version.permitted.obligations:
+        if term.code not in REPLACEMENTS:
+            continue
         columns = columns_of(term.parameters)
         kept = [name for name in columns if any_case(name) not in dropped]
         if kept == columns:
             yield term.message
         else:
-            phrases = (in_words(term.code, named) for named in for_columns(term.parameters, kept))
+            phrases = (in_words(term.code, parameters) for parameters in for_columns(term.parameters, kept))
             yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
 
 
+def _group_may_be_one_person(version: NewVersion) -> bool:
+    """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
+    has_minimum = any(term.code == MIN_GROUP_ROWS for term in version.permitted.obligations)
+    if not has_minimum or counts_persons(version.permitted):
+        return False
+    return bool(version.measured and version.measured.index)
+
+
 def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
-    """Yield the level for a log and a sentence, for each change to the partitions of one asset. None shows a value."""
-    unnamed, withheld = set[str](), set[str]()
+    """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
+    undeclared, withheld = set[str](), set[str]()
     rows, subject = 0, ""
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
-        changes |= dict.fromkeys(_replacements(version))
-        groups = (term for term in permitted.obligations if term.code == MIN_GROUP_ROWS)
-        if any(groups) and not counts_persons(permitted) and version.measured and version.measured.index:
+        changes |= dict.fromkeys(_replacements_in_words(version))
+        if _group_may_be_one_person(version):
             subject = column_in_term(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
-            (unnamed if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
+            (undeclared if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
     for change in changes:
         yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
     if subject:
@@ -49,9 +57,9 @@ def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, s
             f" Add `distinct={subject}` to the rule."
         )
         yield logging.WARNING, sentence
-    if unnamed:
+    if undeclared:
         sentence = (
-            f"{name} is written without {', '.join(sorted(unnamed))}. Neither the asset's definition nor the policy"
+            f"{name} is written without {', '.join(sorted(undeclared))}. Neither the asset's definition nor the policy"
             " lists them, so the permit does not cover them. To keep them, add them to `columns` of the asset in the"
             " policy."
         )

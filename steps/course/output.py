@@ -47,7 +47,7 @@ class Output(ABC):
         self.apply()
 
     def describe(self, value: object) -> object:
-        """The tables for which the result stands, as `columns_computed` takes them."""
+        """The tables to compare with the inputs, as `columns_computed` takes them. By default, the result itself."""
         return value
 
     @abstractmethod
@@ -60,11 +60,11 @@ class Output(ABC):
 
     @abstractmethod
     def record(self) -> None:
-        """Have the node sign what was seen."""
+        """Have the node sign a record of each checked version."""
 
     @final
     def write(self) -> list[NewVersion]:
-        """Go the whole way at once."""
+        """Hand over, check and record, for a caller that has nothing to do in between."""
         self.hand_over()
         self.check()
         self.record()
@@ -81,7 +81,7 @@ class KeptOutput(Output):
     restricted: Restricted | None = None
 
     def apply(self) -> None:
-        """By default the data are stored already."""
+        """Do nothing by default: the step has stored the data already, so they can only be checked."""
 
     @abstractmethod
     def stored(self) -> Mapping[str, Measured]:

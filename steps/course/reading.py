@@ -41,14 +41,14 @@ def verified(
         FileError: there is no version, or there are several.
     """
 
-    def ask(found: Found[C]) -> ReadAnswer:
+    def ask(version: Found[C]) -> ReadAnswer:
         form = ReadForm(
             intent=answer.intent if answer is not None else "",
             asset=asset.name,
-            digest=found.digest,
-            size=found.size,
+            digest=version.digest,
+            size=version.size,
             partition=partition,
-            sidecar=base64.b64encode(found.sidecar).decode("ascii"),
+            sidecar=base64.b64encode(version.sidecar).decode("ascii"),
             to_check=to_check,
             realm=answer.apart if answer is not None else "",
         )
@@ -63,13 +63,13 @@ def verified(
     try:
         return admitted(asset, partition, ask, kept_in(answer) if answer is not None else IN_PLACE)
     except NotAdmittedError as exc:
-        details = {"input": asset.name, "digest": exc.digest} | (
-            {"partition": partition} if partition else {}
-        )
+        details = {"input": asset.name, "digest": exc.digest}
+        if partition:
+            details["partition"] = partition
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
 
 
-def opened(found: Found[C], key_of: KeyOf | None = None) -> Found[C]:
+def opened(version: Found[C], key_of: KeyOf | None = None) -> Found[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
     Args:
@@ -79,12 +79,12 @@ def opened(found: Found[C], key_of: KeyOf | None = None) -> Found[C]:
         StepError: the reader gets no key.
         FileError: the file is cut or changed.
     """
-    if found.sealed is None:
-        return found
-    heading, open_with = found.sealed
+    if version.sealed is None:
+        return version
+    heading, open_with = version.sealed
     key = key_of(heading) if key_of is not None else None
     if key is None:
         why = "is sealed, and no key that this step has got fits it: it is changed, or no permitted output reads it"
-        text = f"{found.where} {NO_KEY if key_of is None else why}"
+        text = f"{version.where} {NO_KEY if key_of is None else why}"
         raise ReadRefused(text, [TermForm("input_sealed", {"asset": heading.asset}, message=text)])
-    return replace(found, content=open_with(key), sealed=None)
+    return replace(version, content=open_with(key), sealed=None)

@@ -38,7 +38,9 @@ class SavedOutput(KeptOutput):
 
     def stored(self) -> dict[str, Measured]:
         self.restricted = self.given.restricted if self.given is not None else None
-        contents = {one.partition: self.content(replace(self.held, permitted=one)) for one in self.permitted}
+        contents = {
+            output.partition: self.content(replace(self.held, permitted=output)) for output in self.permitted
+        }
         rows = sum(content.rows for content in contents.values())
         return {
             partition: replace(self._with_older_rows(content, rows), subjects=self.subjects.get(partition))
@@ -46,12 +48,16 @@ class SavedOutput(KeptOutput):
         }
 
     def _with_older_rows(self, content: Measured, rows: int) -> Measured:
-        """Say whether the store has kept older rows, among its `rows` of these partitions. A lake's files show that."""
-        given = self.given
+        """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
+
+        `rows` is the number of stored rows in all partitions of this output.
+        """
+        saved_table = self.given
         if content.media_type.startswith(LAKE_TABLE):
             return content
-        if given is None:
+        if saved_table is None:
             return with_older_rows(content, kept=self.may_add())
-        content = replace(content, older_columns=given.older_columns(content.columns, rows))
-        is_known = given.is_counted and content.rows and len(self.slots) == 1
-        return with_older_rows(content, kept=rows > given.rows if is_known else self.may_add())
+        content = replace(content, older_columns=saved_table.older_columns(content.columns, rows))
+        can_compare_counts = saved_table.is_counted and content.rows and len(self.slots) == 1
+        has_older_rows = rows > saved_table.rows if can_compare_counts else self.may_add()
+        return with_older_rows(content, kept=has_older_rows)

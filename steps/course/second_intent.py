@@ -25,19 +25,28 @@ _ADVICE: Final = (
 def second_form(
     form: StepForm,
     answer: StepAnswer,
-    left: Collection[tuple[str, str]],
-    done: Collection[tuple[str, str]],
+    unrecorded: Collection[tuple[str, str]],
+    recorded: Collection[tuple[str, str]],
     copies: list[ColumnCopy],
 ) -> StepForm:
-    """The request for the outputs that are `left`. They read those of their parents that are `done` as inputs."""
-    slots = {(name, partition) for asset, partition in left for name in (asset, asset.partition("/")[2])}
+    """The second intent's request: it names the copies, and only the outputs that have no record yet.
+
+    If such an output reads an output that the step has recorded already, that version becomes an input. Both
+    collections hold whole ids with partitions.
+    """
+    slots = {
+        (name, partition) for asset, partition in unrecorded for name in (asset, asset.partition("/")[2])
+    }
     outputs = [output for output in form.outputs if (asset_spelled(output.asset), output.partition) in slots]
     parents = {asset_spelled(name) for output in outputs for name in output.reads or ()}
-    own = ((asset.partition("/")[2], partition) for asset, partition in sorted(done))
-    inputs = [InputForm(name, partition) for name, partition in own if name in parents]
+    recorded_slots = ((asset.partition("/")[2], partition) for asset, partition in sorted(recorded))
+    inputs = [InputForm(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
-        read = sorted({entry.asset for entry in form.inputs})
-        outputs = [replace(output, reads=read) if output.reads is None else output for output in outputs]
+        # An output without `reads` reads all inputs, and must not get the added inputs too.
+        first_inputs = sorted({input_form.asset for input_form in form.inputs})
+        outputs = [
+            replace(output, reads=first_inputs) if output.reads is None else output for output in outputs
+        ]
     form = replace(form, outputs=outputs, inputs=[*form.inputs, *inputs], goes_on=[])
     return replace(form, follows=answer.intent, column_copies=copies)
 
@@ -46,15 +55,15 @@ def asked_again(
     client: PatientClient,
     form: StepForm,
     first: StepAnswer,
-    left: Mapping[tuple[str, str], PermittedOutput],
+    unrecorded: Mapping[tuple[str, str], PermittedOutput],
     wait_max_s: float,
 ) -> StepAnswer:
-    """The permit of a second intent. It allows nothing that the first permit has not allowed of the outputs `left`.
+    """Get the permit of a second intent. For the `unrecorded` outputs it may allow no more than the first permit.
 
     Raises:
         StepError: there is no such permit. The error names the copies.
     """
-    causes, began = copy_causes(form.column_copies), client.clock()
+    causes, asked_at = copy_causes(form.column_copies), client.clock()
     step = f"{form.step}, in which {asking.listed(causes)},"
 
     def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
@@ -67,45 +76,50 @@ def asked_again(
     except NodeError as exc:
         raise asking.not_asked(step, exc) from exc
     if answer.outcome not in asking.GOES_AHEAD:
-        error = asking.not_permitted(step, answer, client.clock() - began, _ADVICE)
+        error = asking.not_permitted(step, answer, client.clock() - asked_at, _ADVICE)
         error.causes += causes
         raise error
     permitted = {(output.asset, output.partition): output for output in answer.outputs}
-    if against := [cause for output in answer.left_out for cause in output.causes]:
-        raise WriteRefused(f"step {step} is refused: {asking.listed(against)}", [*against, *causes], answer)
-    is_same_work = permitted.keys() == left.keys() and (kept_in(answer), answer.way) == (
-        kept_in(first),
-        first.way,
-    )
-    if not is_same_work or any(_is_wider(permitted[slot], before) for slot, before in left.items()):
+    exclusions = [cause for output in answer.left_out for cause in output.causes]
+    if exclusions:
+        text = f"step {step} is refused: {asking.listed(exclusions)}"
+        raise WriteRefused(text, [*exclusions, *causes], answer)
+    has_same_outputs = permitted.keys() == unrecorded.keys()
+    is_same_work = has_same_outputs and kept_in(answer) == kept_in(first) and answer.way == first.way
+    if not is_same_work or any(_is_wider(permitted[slot], before) for slot, before in unrecorded.items()):
         text = f"step {step} has got a permit of another kind. Declare the sources of these columns, and run it again"
         raise WriteRefused(text, causes, answer)
     return answer
 
 
 def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
-    """Whether a permit allows a column, or lacks an obligation, unlike an earlier permit. Policies can change."""
+    """Whether a permit allows more than the permit `before`. A policy may have changed between the two decisions."""
     from comity.steps.engines.classes import keys_in
 
-    if before.columns and not set(before.columns).issuperset(output.columns or [""]):
+    # A permit without a list of columns may allow any column. The empty name stands for that.
+    adds_column = before.columns and not set(before.columns).issuperset(output.columns or [""])
+    if adds_column:
         return True
-    if not keys_in(before.withheld_keys) <= keys_in(output.withheld_keys):
+    still_withholds = keys_in(before.withheld_keys) <= keys_in(output.withheld_keys)
+    if not still_withholds:
         return True
-    if before.allowed(output.exempt) != output.exempt:
+    exempts_withheld_column = before.allowed(output.exempt) != output.exempt
+    if exempts_withheld_column:
         return True
-    return not _demands(before) <= _demands(output)
+    keeps_obligations = _split_obligations(before) <= _split_obligations(output)
+    return not keeps_obligations
 
 
-def _demands(output: PermittedOutput) -> set[tuple[object, ...]]:
-    """Each obligation with its parameters. An obligation about values counts once for each column or key."""
+def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
+    """The obligations with their parameters, as a set. An obligation about values has an entry per column or key."""
     from comity.steps.engines.classes import keys_in
 
-    demands = set[tuple[object, ...]]()
+    obligations = set[tuple[object, ...]]()
     for term in output.obligations:
-        split = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
-        manner = sorted(pair for pair in term.parameters.items() if pair[0] not in split)
-        parts = columns_of(term.parameters) or keys_in(
+        target_parameters = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
+        settings = sorted(pair for pair in term.parameters.items() if pair[0] not in target_parameters)
+        targets = columns_of(term.parameters) or keys_in(
             str(term.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
         )
-        demands.update((term.code, part, *manner) for part in parts or [""])
-    return demands
+        obligations.update((term.code, target, *settings) for target in targets or [""])
+    return obligations

@@ -47,13 +47,13 @@ class StagedOutput(Output):
         self._storage = store.storage(self._folder)
         self._portions: Iterator[Sequence[NewVersion]] = iter(())
         self._staged: Sequence[NewVersion] = ()
-        self._has_lazy = False
+        self._has_lazy_table = False
 
     def describe(self, value: object) -> object:
         return self._store.described(value)
 
     def apply(self) -> None:
-        _settle(self.course, self._store, self.slots)
+        _finish_earlier_writes(self.course, self._store, self.slots)
         tables = cast("dict[Slot, object]", self.value)
         prepared = (self.prepare(version, tables.pop(version.slot)) for version in self.versions)
         self._portions = iter(portions(prepared, lambda version: version.prepared))
@@ -61,29 +61,33 @@ class StagedOutput(Output):
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written."""
-        permitted, version.declared = self.to_apply or version.permitted, self._declared(version.slot)
+        permitted = self.to_apply or version.permitted
+        version.declared = self._declared(version.slot)
         is_written, is_sample = self._store.is_written(table), self.course.answer.way == "sampled"
         if is_written and (self.must_fit or not is_sample):
             version.prepared = self._storage.adopt(table, permitted)
             version.restricted = version.prepared.restricted
-            if not is_sample or version.prepared.beyond is not None:
+            needs_sampling = is_sample and version.prepared.beyond is None
+            if not needs_sampling:
                 return version
         from comity.steps.permits.restriction import restricted
         from comity.steps.tables.columns import with_empty_texts
         from comity.steps.tables.data_frames import PANDAS, is_lazy, kind_of, marked
 
-        self._has_lazy |= is_lazy(table)
-        kind, is_frame = self.kind or kind_of(table), kind_of(table) == PANDAS and not is_written
+        self._has_lazy_table |= is_lazy(table)
+        kind = self.kind or kind_of(table)
+        is_pandas_frame = kind_of(table) == PANDAS and not is_written
         if is_sample:
             table = sample_of(self._store.table_written(table) if is_written else table)
         version.restricted = restricted(table, permitted)
         kept = version.restricted.table
-        if is_frame and getattr(kept, "num_rows", None) == 0:
+        if is_pandas_frame and getattr(kept, "num_rows", None) == 0:
             kept = with_empty_texts(kept, version.declared.types)
         version.prepared = self._storage.prepare(marked(kept, kind))
         return version
 
     def _stage_next(self) -> bool:
+        """Release the staged versions, and stage the next portion. Returns False if there is no further portion."""
         self.close()
         self._staged = next(self._portions, ())
         if self._staged:
@@ -97,20 +101,21 @@ class StagedOutput(Output):
             for version in self._staged:
                 self.course.require_promotable(version.slot)
             # Tables that are not lazy were all computed before the first one was staged.
-            if self._has_lazy or self._staged[0] is self.versions[0]:
+            code_may_have_run = self._has_lazy_table or self._staged[0] is self.versions[0]
+            if code_may_have_run:
                 self.course.require_same_code()
         except UnwritableError as exc:
             for version in self._staged:
                 version.problem = version.problem or exc
 
     def record(self) -> None:
-        """Also promote the versions, and give partners their copies."""
-        versions.commit(self._storage, self._staged, self.course.worked_ms(), self._promoted)
+        """Record and promote the versions, and give partners their copies. Later portions are checked here."""
+        versions.commit(self._storage, self._staged, self.course.worked_ms(), self._after_promotion)
         while self._stage_next():
             self.check()
-            versions.commit(self._storage, self._staged, self.course.worked_ms(), self._promoted)
+            versions.commit(self._storage, self._staged, self.course.worked_ms(), self._after_promotion)
 
-    def _promoted(self, version: NewVersion) -> None:
+    def _after_promotion(self, version: NewVersion) -> None:
         self.course.recorded(version)
         member = version.permitted.asset.partition("/")[0]
         copies = self._store.copies(member, version.slot) if self._folder == IN_PLACE else None
@@ -134,8 +139,8 @@ class StagedOutput(Output):
         versions.release(self._storage, self._staged)
 
 
-def _settle(course: Course, store: Store, slots: Sequence[Slot]) -> None:
-    """Put versions in place that an earlier writer has had recorded."""
+def _finish_earlier_writes(course: Course, store: Store, slots: Sequence[Slot]) -> None:
+    """Promote staged versions whose writer ended after the node had recorded them."""
     folder = kept_in(course.answer)
     for slot in store.storage(folder).unsettled(slots):
         asset = store.own(asset_spelled(slot.name), slot.path)

@@ -28,7 +28,7 @@ from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
-from comity.steps.course.errors import DENIED, StepRefused, unanswered
+from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.port import Measured
@@ -36,7 +36,7 @@ from comity.steps.storage.unpromoted import kept_in
 
 _LAPSES: Final = ("permit_expired", "voted_twice")
 """Causes for which a permit no longer counts, while a new one may."""
-_CHANGED: Final = "not_permitted"
+_DECISION_CHANGED: Final = "not_permitted"
 """The decision has changed since the step asked, for example because a credential was revoked."""
 
 
@@ -53,8 +53,8 @@ def begin_work(
 ) -> tuple[StepAnswer, dict[tuple[str, str], BegunOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by asset and partition.
 
-    If the permit has lapsed, the step is asked for again, and the same must be permitted. Under the same intent outputs
-    that have begun stay begun: with many partitions, the permit of the first may lapse before the last begins.
+    If the permit has lapsed, the step asks again, and the new permit must allow the same work. With many partitions, a
+    permit may lapse between the first start and the last. Earlier starts then still count, unless the intent is new.
 
     Args:
         reads: verified inputs were read for `answer`.
@@ -67,61 +67,86 @@ def begin_work(
     """
     begun: dict[tuple[str, str], BegunOutput] = {}
     values: PermitValues | None = None
-    values_for = ""
-    # Outputs of one asset can begin together.
-    places = {asset: i for i, asset in enumerate(dict.fromkeys(each.asset for each in outputs))}
-    ordered = sorted(outputs, key=lambda each: places[each.asset])
-    at, lapsed = 0, False
-    while at < len(ordered):
-        first = ordered[at]
-        some = [each for each in ordered[at : at + STARTED_TOGETHER_MAX + 1] if each.asset == first.asset]
-        also = [each.partition for each in some[1:]]
+    intent_of_values = ""
+    ordered = _grouped_by_asset(outputs)
+    position, is_just_renewed = 0, False
+    while position < len(ordered):
+        first = ordered[position]
+        upcoming = ordered[position : position + STARTED_TOGETHER_MAX + 1]
+        batch = [output for output in upcoming if output.asset == first.asset]
+        also = [output.partition for output in batch[1:]]
         start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
-        is_sealed = first.asset in answer.sealed
-        keyring = sealing[1] if is_sealed and sealing and first.asset in sealing[0] else None
+        keyring = _keyring_for(first.asset, answer, sealing)
         recipient = keyring.recipient() if keyring else None
         start = replace(start, copies=first.asset in copied_from, recipient=recipient)
         try:
-            if values_for != answer.intent:
-                values, values_for = _values_of(client, form, answer, outputs), answer.intent
-            said = client.start(start)
+            if intent_of_values != answer.intent:
+                values = _fetch_keys_and_lists(client, form, answer, outputs)
+                intent_of_values = answer.intent
+            start_answer = client.start(start)
         except NodeError as exc:
-            if lapsed or not isinstance(exc, NotPermittedError) or exc.code not in _LAPSES:
-                if exc.code == _CHANGED:
-                    with contextlib.suppress(NodeError):
-                        answer = client.step(answer.intent, 0.0)
-                raise unanswered(
-                    StepRefused, f"the work on {first.asset} may not start", exc, answer
-                ) from exc
-            before, answer, lapsed = answer, _asked_again(client, form, answer), True
-            if not _is_same(before, answer, outputs, reads=reads):
+            has_lapsed = isinstance(exc, NotPermittedError) and exc.code in _LAPSES
+            if is_just_renewed or not has_lapsed:
+                raise _start_error(client, answer, first.asset, exc) from exc
+            before, answer = answer, _submit_again(client, form, answer)
+            is_just_renewed = True
+            if not _permits_same_work(before, answer, outputs, reads=reads):
                 text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
                 raise StepRefused(text, [TermForm(exc.code)], answer, node_error=exc) from exc
             if answer.intent != before.intent:
-                at = 0
+                position = 0
             continue
-        for each, started in zip(some, (said, *said.also), strict=False):
+        for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
-            output = replace(each, values=values)
-            begun[each.asset, each.partition] = BegunOutput(client, answer, output, started, sealed=sealed)
-            at += 1
-        lapsed = False
+            permitted = replace(output, values=values)
+            begun[output.asset, output.partition] = BegunOutput(
+                client, answer, permitted, started, sealed=sealed
+            )
+            position += 1
+        is_just_renewed = False
     if values is not None:
-        answer = replace(answer, outputs=[replace(each, values=values) for each in answer.outputs])
+        answer = replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
     return answer, begun
 
 
-def _values_of(
+def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
+    """Put the partitions of each asset side by side, so that one request can start them together."""
+    assets = dict.fromkeys(output.asset for output in outputs)
+    ranks = {asset: rank for rank, asset in enumerate(assets)}
+    return sorted(outputs, key=lambda output: ranks[output.asset])
+
+
+def _keyring_for(
+    asset: str, answer: StepAnswer, sealing: tuple[Collection[str], Keyring] | None
+) -> Keyring | None:
+    """The keyring, if the asset has to be sealed and its store can seal it; otherwise None."""
+    if asset not in answer.sealed or sealing is None:
+        return None
+    sealable, keyring = sealing
+    return keyring if asset in sealable else None
+
+
+def _start_error(client: PatientClient, answer: StepAnswer, asset: str, error: NodeError) -> StepError:
+    """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
+    if error.code == _DECISION_CHANGED:
+        with contextlib.suppress(NodeError):
+            answer = client.step(answer.intent, 0.0)
+    return unanswered(StepRefused, f"the work on {asset} may not start", error, answer)
+
+
+def _fetch_keys_and_lists(
     client: PatientClient, form: StepForm, answer: StepAnswer, outputs: Sequence[PermittedOutput]
 ) -> PermitValues | None:
-    """The keys and lists that some outputs need; None if they need none. The node also compares the keys of the inputs.
+    """The pseudonym keys and lists that the outputs need; None if they need none.
+
+    A step with several inputs asks in any case, because the node then also compares the keys of the inputs.
 
     Raises:
         NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
     """
     has_extract = form.orchestrator == ORCHESTRATOR or any(source_of(output.asset) for output in outputs)
     is_needed = has_extract or any(
-        term.code in (PSEUDONYM, COARSER, *LISTS) for each in outputs for term in each.obligations
+        term.code in (PSEUDONYM, COARSER, *LISTS) for output in outputs for term in output.obligations
     )
     if not is_needed and len(form.inputs) <= 1:
         return None
@@ -134,12 +159,12 @@ def _values_of(
         if is_needed or exc.code == KEYS_DIFFER:
             raise
         return None
-    for each in values.warnings:
-        client.warn(each)
+    for warning in values.warnings:
+        client.warn(warning)
     return values if is_needed else None
 
 
-def _asked_again(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+def _submit_again(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
     try:
         return client.submit_step(form)
     except NodeError as exc:
@@ -156,23 +181,25 @@ def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAn
         answer = client.step(before.intent, WAIT_SLICE_S)
     except NodeError as exc:
         raise unanswered(StepRefused, f"step {form.step} cannot be asked for again", exc, before) from exc
-    if not _is_same(before, answer, before.outputs, reads=True):
+    if not _permits_same_work(before, answer, before.outputs, reads=True):
         text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
         raise StepRefused(text, [TermForm("permit_expired")], answer)
-    values = next((each.values for each in before.outputs), None)
-    return replace(answer, outputs=[replace(each, values=values) for each in answer.outputs])
+    values = next((output.values for output in before.outputs), None)
+    return replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
 
 
-def _is_same(old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput], *, reads: bool) -> bool:
-    """Whether a new decision permits the same."""
+def _permits_same_work(
+    old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput], *, reads: bool
+) -> bool:
+    """Whether a new decision permits `outputs` unchanged, in the same place. `reads`: inputs were read under `old`."""
     if reads and new.intent != old.intent:
-        # It may name newer versions than were read, and the record would say that the outputs come from those.
+        # The new intent may name newer versions than were read, and the record would then state a false lineage.
         return False
-    outcome = new.outputs if new.outcome in PERMITTED else []
-    permitted = {(each.asset, each.partition): each for each in outcome}
-    return kept_in(new) == kept_in(old) and all(
-        permitted.get((each.asset, each.partition)) == each for each in outputs
-    )
+    new_outputs = new.outputs if new.outcome in PERMITTED else []
+    permitted = {(output.asset, output.partition): output for output in new_outputs}
+    if kept_in(new) != kept_in(old):
+        return False
+    return all(permitted.get((output.asset, output.partition)) == output for output in outputs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,36 +215,36 @@ class BegunOutput:
     sealed: Keys = field(default_factory=Keys, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
 
-    def indexed(self, found: Measured) -> Measured:
+    def indexed(self, measured: Measured) -> Measured:
         """Have the node keep the index of a version's subjects, if it has any. The record then names its digest.
 
         Raises:
             NodeError: the node does not keep it.
         """
-        if found.subjects is None or self.answer.way == "dry_run":
-            return found
+        if measured.subjects is None or self.answer.way == "dry_run":
+            return measured
         from comity.node.client.subject_client import send_index
 
         index = send_index(
-            self.client, self.start.start, self.permitted.partition, found.subjects, salted=found.salted
+            self.client, self.start.start, self.permitted.partition, measured.subjects, salted=measured.salted
         )
-        return replace(found, subjects=None, index=index)
+        return replace(measured, subjects=None, index=index)
 
     def actuation(
-        self, found: Measured, duration_ms: int, withheld: Sequence[WithheldForm] = ()
+        self, measured: Measured, duration_ms: int, withheld: Sequence[WithheldForm] = ()
     ) -> ActuationForm:
         """The request to record a version that can be promoted."""
-        fields = self._fields(found)
+        fields = self._shared_fields(measured)
         return ActuationForm(
             **fields,
             duration_ms=duration_ms,
             withheld=list(withheld),
-            bound_by=found.bound_by,
-            dataset=found.dataset,
-            subjects=found.index,
-            seal=found.seal,
-            salted=found.salted,
-            older_columns=list(found.older_columns),
+            bound_by=measured.bound_by,
+            dataset=measured.dataset,
+            subjects=measured.index,
+            seal=measured.seal,
+            salted=measured.salted,
+            older_columns=list(measured.older_columns),
             pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
         )
 
@@ -235,11 +262,11 @@ class BegunOutput:
         Raises:
             NodeError: it is not recorded.
         """
-        form = DiscardForm(**self._fields(measured), causes=[cause], passed=passed)
+        form = DiscardForm(**self._shared_fields(measured), causes=[cause], passed=passed)
         return self.client.discard(form).actuation
 
-    def _fields(self, measured: Measured) -> dict[str, Any]:
-        """The fields that both forms have."""
+    def _shared_fields(self, measured: Measured) -> dict[str, Any]:
+        """The fields that `ActuationForm` and `DiscardForm` share."""
         return {
             "intent": self.answer.intent,
             "start": self.start.start,

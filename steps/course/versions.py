@@ -84,7 +84,7 @@ def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
     """
     for version in versions:
         if version.output.start.put_back:
-            # The newest version was rolled back. The new version must follow the one that stands.
+            # The newest version was rolled back. The new version must follow the version that is current again.
             storage.put_back(version.slot, version.output.start.put_back)
     with storage.together() as store:
         for version in versions:
@@ -125,15 +125,16 @@ def commit(
         FileError: the disk refuses.
     """
     for version in versions:
-        _index(version)
-    done, together = 0, 1 + STARTED_TOGETHER_MAX
+        _send_subject_index(version)
+    recorded_count, batch_max = 0, 1 + STARTED_TOGETHER_MAX
     try:
-        while done < len(versions):
-            count = _record_some(storage, versions[done : done + together], worked_ms)
-            done += count
+        while recorded_count < len(versions):
+            count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], worked_ms)
+            recorded_count += count
             if count == 1:
-                # The next one is refused, and the node says why when that is sent alone; or the node is an older one.
-                together = 1
+                # Either the node refuses the next version, and says why only if that version is sent alone,
+                # or the node is of an earlier release.
+                batch_max = 1
     except BaseException:
         with contextlib.suppress(FileError, StepError):
             # Only the first error is raised. The next reader or writer finishes recorded versions.
@@ -143,14 +144,14 @@ def commit(
 
 
 def release(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
-    """Let go of versions, and of their memory. The next process settles those that are still staged."""
+    """Release the locks and memory of versions. The next process settles versions that are still staged."""
     for version in versions:
         if version.staged is not None:
             storage.leave(version.staged)
         version.prepared = version.staged = None
 
 
-def _index(version: NewVersion) -> None:
+def _send_subject_index(version: NewVersion) -> None:
     """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
     if version.problem is None and version.measured is not None:
         try:
@@ -160,7 +161,7 @@ def _index(version: NewVersion) -> None:
             version.problem = UnwritableError(TermForm("subjects_not_indexed", message=message))
 
 
-def _record_some(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
+def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
     """Have the node record the first version, and as many of the next as one request takes. Returns their number.
 
     Raises:
@@ -169,7 +170,7 @@ def _record_some(storage: Storage[Any, Any], versions: Sequence[NewVersion], wor
     first = versions[0]
     output, asset = first.output, first.permitted.asset
     if first.problem is not None or first.measured is None:
-        raise _discarded(storage, first)
+        raise _discard_for_problem(storage, first)
     if output.answer.way == "dry_run":
         try:
             first.actuation = output.discard(first.measured, TermForm("dry_run"), passed=True)
@@ -179,14 +180,14 @@ def _record_some(storage: Storage[Any, Any], versions: Sequence[NewVersion], wor
             ) from exc
         first.became = "taken_away"
         return 1
-    form, *also = fitting_together(_actuations(versions, worked_ms))
+    form, *also = fitting_together(_actuation_forms(versions, worked_ms))
     asked = versions[: 1 + len(also)]
     for version in asked:
         version.became = "unanswered"
     try:
         answer = output.client.actuate(replace(form, also=also))
     except NodeError as exc:
-        raise _not_recorded(asked, first.measured, exc) from exc
+        raise _handle_failed_request(asked, first.measured, exc) from exc
     answers = (answer, *answer.also)
     for version, recorded in zip(asked, answers, strict=False):
         version.actuation, version.sidecar = recorded.actuation, decoded_sidecar(recorded.sidecar)
@@ -196,7 +197,7 @@ def _record_some(storage: Storage[Any, Any], versions: Sequence[NewVersion], wor
     return len(answers)
 
 
-def _actuations(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
+def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
     """The requests to record versions, up to the first that cannot be promoted."""
     for version in versions:
         if version.problem is not None or version.measured is None:
@@ -204,7 +205,7 @@ def _actuations(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[Actu
         yield version.output.actuation(version.measured, worked_ms, version.withheld)
 
 
-def _discarded(storage: Storage[Any, Any], version: NewVersion) -> StepError:
+def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
     problem, asset, answer = version.problem, version.permitted.asset, version.output.answer
     if problem is None:
@@ -226,8 +227,8 @@ def _discarded(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     return error
 
 
-def _not_recorded(asked: Sequence[NewVersion], measured: Measured, error: NodeError) -> StepError:
-    """The error for a request to record versions. Those that the node may have recorded stay staged."""
+def _handle_failed_request(asked: Sequence[NewVersion], measured: Measured, error: NodeError) -> StepError:
+    """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
     output, asset = asked[0].output, asked[0].permitted.asset
     what = f"{asset} is not recorded, so the previous version stays"
     if isinstance(error, DENIED):
@@ -278,14 +279,14 @@ def _promote(
 
 def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
     """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
-    some: list[ActuationForm] = []
+    batch: list[ActuationForm] = []
     size = 0
     for form in islice(forms, 1 + STARTED_TOGETHER_MAX):
-        some.append(form)
+        batch.append(form)
         size += len(msgspec.json.encode(form))
         if size > _FORMS_BYTES:
             break
-    return some
+    return batch
 
 
 def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
@@ -296,8 +297,8 @@ def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
     """
     for version in versions:
         version.measured = version.measured and version.output.indexed(version.measured)
-    while left := [version for version in versions if not version.actuation]:
-        form, *also = fitting_together(_actuations(left, worked_ms))
-        answer = left[0].output.client.actuate(replace(form, also=also))
-        for version, recorded in zip(left, (answer, *answer.also), strict=False):
+    while unrecorded := [version for version in versions if not version.actuation]:
+        form, *also = fitting_together(_actuation_forms(unrecorded, worked_ms))
+        answer = unrecorded[0].output.client.actuate(replace(form, also=also))
+        for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
             version.actuation, version.became = recorded.actuation, "promoted"
