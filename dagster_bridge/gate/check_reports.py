@@ -25,18 +25,18 @@ CHECK_NAME_MAX: Final = 255
 class CheckReports:
     """The checks of one step.
 
-    `reads` and `made` map (asset, partition) to the actuation that vouches for the version. `makes` are the assets that
-    the step makes. A result for one of these is about the new version, even if the step read another partition of it.
+    `reads` and `written` map (asset, partition) to the id of the version's record. `makes` are the assets that the
+    step makes. A result for one of these is about the new version, even if the step read another partition of it.
     """
 
     client: NodeClient
     reads: dict[tuple[str, str], str]
     makes: frozenset[str] = frozenset()
-    made: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
+    written: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
     _waiting: list[CheckForm] = field(default_factory=list[CheckForm])
     """Results for versions that are not made yet."""
-    _barring: dict[str, str] = field(default_factory=dict[str, str])
-    """By asset: the first of these that is of a blocking check, and failed with severity `ERROR`."""
+    _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
+    """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
 
     def look(self, context: StepExecutionContext, result: object) -> None:
         """Take the check results from a result of the step's function.
@@ -46,23 +46,27 @@ class CheckReports:
         Raises:
             NodeUnavailable: a failure could not be recorded.
         """
-        for each in _results_in(result):
+        for check_result in _results_in(result):
             try:
-                key, check, bars = check_found(context, each)
+                key, check, is_blocking = check_found(context, check_result)
             except DagsterInvariantViolationError:
                 # The check was not selected. Dagster raises an error, or only logs it.
                 continue
-            warns, asset = each.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
+            only_warns, asset = check_result.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
             form = CheckForm(
-                asset, "", check[:CHECK_NAME_MAX], each.passed, severity="warn" if warns else "error"
+                asset,
+                "",
+                check[:CHECK_NAME_MAX],
+                check_result.passed,
+                severity="warn" if only_warns else "error",
             )
             versions = self._versions(asset)
             if not versions:
                 self._waiting.append(form)
-                if bars and not each.passed and not warns:
-                    self._barring.setdefault(asset, form.check)
-            for partition, actuation in versions:
-                self._say(context, replace(form, partition=partition, actuation=actuation))
+                if is_blocking and not check_result.passed and not only_warns:
+                    self._failed_blocking.setdefault(asset, form.check)
+            for partition, version in versions:
+                self._report(context, replace(form, partition=partition, actuation=version))
 
     def require_none_bars(self, asset: str) -> None:
         """Check that no blocking check failed for a version that is about to be promoted.
@@ -70,25 +74,29 @@ class CheckReports:
         Raises:
             UnwritableError: one has.
         """
-        if (check := self._barring.get(asset)) is not None:
+        if (check := self._failed_blocking.get(asset)) is not None:
             raise unwritable("check_failed", f"its check {check} has failed, and blocks", check=check)
 
-    def promoted(self, asset: str, partition: str, actuation: str) -> None:
+    def promoted(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for a version, which is now promoted.
 
         Raises:
             NodeUnavailable: a failure could not be recorded.
         """
-        self.made[asset, partition] = actuation
+        self.written[asset, partition] = version
         for form in self._waiting:
             if form.asset == asset:
-                self._say(None, replace(form, partition=partition, actuation=actuation))
+                self._report(None, replace(form, partition=partition, actuation=version))
 
     def _versions(self, asset: str) -> list[tuple[str, str]]:
-        known = self.made if asset in self.makes else {**self.reads, **self.made}
-        return sorted((partition, made) for (name, partition), made in known.items() if name == asset)
+        """The partition and the record's id of each version that a check of this asset is about."""
+        versions = self.written if asset in self.makes else {**self.reads, **self.written}
+        return sorted(
+            (partition, version) for (name, partition), version in versions.items() if name == asset
+        )
 
-    def _say(self, context: StepExecutionContext | None, form: CheckForm) -> None:
+    def _report(self, context: StepExecutionContext | None, form: CheckForm) -> None:
+        """Send a result to the node. If the node does not record it, only a failed check stops the step."""
         try:
             self.client.check(form)
         except NodeError as exc:

@@ -28,7 +28,9 @@ def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> N
         name = name_in(context, key)
         if not step.comparison().has_classes:
             return
-        for partition in (entry.partition for entry in step.form.inputs if entry.asset == name):
+        for partition in (
+            step_input.partition for step_input in step.form.inputs if step_input.asset == name
+        ):
             try:
                 value = load(partition)
             except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -41,8 +43,12 @@ def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> N
 def compared(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> dg.Output[Any]:
-    """Compare an output before Dagster logs its metadata, which a narrower permit withholds."""
-    name, intent = "/".join(key.path), step.answer.intent
+    """Compare an output with the step's inputs, and return the output to store.
+
+    A copy of a classed column leads to a second decision. Call this before Dagster logs the output's metadata, which
+    the narrower permit may withhold.
+    """
+    name, intent_before = "/".join(key.path), step.answer.intent
 
     def describe(value: object) -> object:
         from comity.steps.tables.seen_tables import seen_in
@@ -64,7 +70,7 @@ def compared(
     with refusing(WriteRefused, f"{name} is not recorded", step.answer):
         value = step.compare(name, output.value, describe)
     step.compared_ahead.add(name)
-    if step.answer.intent != intent:
+    if step.answer.intent != intent_before:
         step.begin_again(context)
     return with_value(output, value)
 

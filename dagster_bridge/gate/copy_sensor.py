@@ -21,7 +21,7 @@ COPYING_S: Final = 30.0
 PROBLEMS_SAID_MAX: Final = 5
 """Reasons that one look names. `comity release list` has all that the node knows."""
 
-_made: Final = WeakValueDictionary[str, dg.SensorDefinition]()
+_sensors: Final = WeakValueDictionary[str, dg.SensorDefinition]()
 """Definitions that share an IO manager get the same sensor, because Dagster merges no two with one name."""
 
 
@@ -30,8 +30,8 @@ def with_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions
     sensors: list[dg.SensorDefinition] = []
     for key, manager in (definitions.resources or {}).items():
         if hasattr(manager, "copy_approved") and manager.publish:
-            same = (key, id(manager), gate.options.home, gate.options.socket, gate.options.token)
-            sensors.append(_made.setdefault(repr(same), _sensor(key, manager, gate)))
+            identity = (key, id(manager), gate.options.home, gate.options.socket, gate.options.token)
+            sensors.append(_sensors.setdefault(repr(identity), _sensor(key, manager, gate)))
     return dg.Definitions.merge(definitions, dg.Definitions(sensors=sensors)) if sensors else definitions
 
 
@@ -43,8 +43,8 @@ def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
             return dg.SkipReason(f"nothing was copied: {exc}")
         for problem in problems[:PROBLEMS_SAID_MAX]:
             context.log.warning("Comity: %s", problem)
-        said = f"approved versions that were copied: {len(copied)}"
-        return dg.SkipReason("; ".join([said, *problems[:PROBLEMS_SAID_MAX]]))
+        summary = f"approved versions that were copied: {len(copied)}"
+        return dg.SkipReason("; ".join([summary, *problems[:PROBLEMS_SAID_MAX]]))
 
     return dg.SensorDefinition(
         name=NAME if key == "io_manager" else f"{NAME}_{key}",

@@ -44,7 +44,9 @@ class DbtModels:
     def plan(self, outputs: Iterable[PermittedOutput], sources: SourcesForm | None) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
-        models = {self.ids[each.asset.partition("/")[2]]: replace(each, values=None) for each in outputs}
+        models = {
+            self.ids[output.asset.partition("/")[2]]: replace(output, values=None) for output in outputs
+        }
         left_out = sorted(set(self.ids.values()) - models.keys())
         code = sources or SourcesForm()
         of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
@@ -52,8 +54,11 @@ class DbtModels:
             self._plan, models=models, left_out=left_out, sources=replace(code, assets=of_models)
         )
 
-    def held(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
-        """A command of dbt, held to the plan. Each command gets a file of its own, because it removes one with keys."""
+    def governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
+        """The command that runs dbt under the plan.
+
+        Each command gets its own file of the plan, because dbt's process removes a file that has keys.
+        """
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
         # The bridge also asks without arguments, to learn whether dbt is held. That command never runs.
         write_plan(path, replace(self._plan, values=values if command[1:] else None))
@@ -66,11 +71,8 @@ class DbtModels:
     def problems(self) -> dict[str, TermForm]:
         """The models that were refused because of their permit, by the name of their asset."""
         built = self._results.so_far()
-        return {
-            name: problem
-            for name, model in self.ids.items()
-            if model in built and (problem := built[model].problem) is not None
-        }
+        problems = {name: built[model].problem for name, model in self.ids.items() if model in built}
+        return {name: problem for name, problem in problems.items() if problem is not None}
 
 
 def dbt_models(
@@ -79,10 +81,15 @@ def dbt_models(
     """The models among the assets that a step makes; None if it makes none with dbt."""
     declared = ((key, metadata_in(context, key)) for key in keys)
     ids = {key: str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
-    unhashed = (
-        name_in(context, key) for key in ids if (table := tables.table(context, key)) and not table.digest
-    )
-    return DbtModels({name_in(context, key): each for key, each in ids.items()}, unhashed) if ids else None
+    if not ids:
+        return None
+
+    def declines_digest(key: dg.AssetKey) -> bool:
+        table = tables.table(context, key)
+        return table is not None and not table.digest
+
+    unhashed = (name_in(context, key) for key in ids if declines_digest(key))
+    return DbtModels({name_in(context, key): model for key, model in ids.items()}, unhashed)
 
 
 def content_of(built: Built, partition: str) -> Measured:
@@ -111,18 +118,18 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
     """Name the models that dbt does not build, each with its reason."""
     if not names:
         return
-    reasons = {each.asset.partition("/")[2]: _reason(each) for each in answer.left_out}
-    said = [
+    reasons = {output.asset.partition("/")[2]: _reason(output) for output in answer.left_out}
+    lines = [
         f"{name}: {reasons.get(name, 'the permit does not list it')}" for name in names[:LEFT_OUT_SAID_MAX]
     ]
-    more = len(names) - len(said)
+    more = len(names) - len(lines)
     log.warning(
         "Comity: dbt does not build %d of the selected models:\n%s%s",
         len(names),
-        "\n".join(said),
+        "\n".join(lines),
         f"\nand {more} more, which `comity why` lists" if more else "",
     )
 
 
-def _reason(left: LeftOut) -> str:
-    return "; ".join(cause.message or cause.code for cause in (*left.causes, *left.needs))
+def _reason(output: LeftOut) -> str:
+    return "; ".join(cause.message or cause.code for cause in (*output.causes, *output.needs))

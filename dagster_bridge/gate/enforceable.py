@@ -21,18 +21,19 @@ from comity.steps.project_stores.kept_content import DataPlace
 
 
 def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
-    """The assets that declare columns, and of which it is known that Comity will see no table."""
+    """The assets whose declared columns Comity cannot check: they return no table, and declare no place."""
     for assets in assets_defs_of(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
-        declaring = {key for key, said in metadata.items() if declared_columns(said)}
-        for origin in origins_in(assets) if declaring and assets.is_executable else ():
+        declaring = {key for key, entries in metadata.items() if declared_columns(entries)}
+        if not declaring or not assets.is_executable:
+            continue
+        for origin in origins_in(assets):
+            if origin.key not in declaring:
+                continue
             # The step reports wrong metadata.
             with contextlib.suppress(ConfigError):
-                if (
-                    origin.key in declaring
-                    and place_of("/".join(origin.key.path), metadata[origin.key], places) is None
-                    and issubclass(origin.kind(), NO_ROWS)
-                ):
+                place = place_of("/".join(origin.key.path), metadata[origin.key], places)
+                if place is None and issubclass(origin.kind(), NO_ROWS):
                     yield asset_name(origin.key, metadata[origin.key])
 
 
@@ -46,34 +47,42 @@ def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
                 yield name
 
 
-def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.AssetKey], Held | None]) -> None:
+def require_enforceable(
+    context: StepExecutionContext, under_permit_of: Callable[[dg.AssetKey], Held | None]
+) -> None:
     """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
 
     Args:
-        held_of: gives None for an output that needs no such check.
+        under_permit_of: gives None for an output that needs no such check.
 
     Raises:
         WriteRefused: it has one.
     """
     for origin in origins_of(context):
-        held = held_of(origin.key)
-        if held is None or not held.must_see:
+        under_permit = under_permit_of(origin.key)
+        if under_permit is None or not under_permit.must_see:
             continue
         kind = origin.kind()
         # An op of a graph does not have the IO managers of the other ops.
         manager = getattr(context.resources, origin.output.io_manager_key, None)
-        is_held = (
-            held.restricts and isinstance(manager, BindsContent) and manager.may_hold(kind, held.permitted)
+        store_can_restrict = (
+            under_permit.restricts
+            and isinstance(manager, BindsContent)
+            and manager.may_hold(kind, under_permit.permitted)
         )
-        if (manager is not None or kind is NoneType) and (text := held.obstacle(kind, is_held=is_held)):
-            raise _refused(held, f"{text}. The step does not begin")
+        if manager is None and kind is not NoneType:
+            continue
+        if obstacle := under_permit.obstacle(kind, is_held=store_can_restrict):
+            raise _refusal(under_permit, f"{obstacle}. The step does not begin")
 
 
-def refused_late(held: Held, text: str, value: object = None, cause: TermForm | None = None) -> WriteRefused:
+def refused_late(
+    under_permit: Held, text: str, value: object = None, cause: TermForm | None = None
+) -> WriteRefused:
     """The error of a step whose function has run, and may have stored data by itself."""
-    return _refused(held, held.after_work(text, value), cause)
+    return _refusal(under_permit, under_permit.after_work(text, value), cause)
 
 
-def _refused(held: Held, text: str, cause: TermForm | None = None) -> WriteRefused:
-    cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": held.permitted.asset})
-    return WriteRefused(text, [cause], held.answer)
+def _refusal(under_permit: Held, text: str, cause: TermForm | None = None) -> WriteRefused:
+    cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
+    return WriteRefused(text, [cause], under_permit.answer)

@@ -62,7 +62,7 @@ class EngineInput:
         """
         from comity.steps.engines.reading import is_of_rows
 
-        if all(map(is_of_rows, self._ask(partitions))):
+        if all(map(is_of_rows, self._recorded_media_types(partitions))):
             self._compare(partial(self.tables.opened, self.context, self.key))
 
     def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
@@ -70,15 +70,19 @@ class EngineInput:
 
         An engine's digest stays unverified if nothing leads to that engine. Raises as `verify`.
         """
-        types = self._ask(partitions_in(loading))
-        if not any(map(is_in_engine, types)) and (any(types) or not self.is_declared):
+        media_types = self._recorded_media_types(partitions_in(loading))
+        has_digest = any(media_types)
+        hashed_in_engine = any(map(is_in_engine, media_types))
+        is_engine_table = hashed_in_engine or (not has_digest and self.is_declared)
+        if not is_engine_table:
             return False
         with contextlib.ExitStack() as stack, refusing(ReadRefused, f"{self.name} is not verified", None):
-            own = _of_manager(manager, loading, stack) if any(types) else None
-            if own is not None:
-                self._compare(lambda: contextlib.nullcontext(own))
+            target = _table_of_manager(manager, loading, stack) if has_digest else None
+            if target is not None:
+                self._compare(lambda: contextlib.nullcontext(target))
                 return True
-            if any("dialect=spark" in each for each in types) and importlib.util.find_spec("pyspark"):
+            hashed_by_spark = any("dialect=spark" in media_type for media_type in media_types)
+            if hashed_by_spark and importlib.util.find_spec("pyspark"):
                 self._compare_frames(manager, loading)
             if self.is_declared:
                 self._compare(partial(self.tables.opened, self.context, self.key))
@@ -93,20 +97,26 @@ class EngineInput:
             if is_batch_frame(frame):
                 # The frame is the version, whichever table a pattern names for it.
                 del self.recorded[partition]
-                found = loaded_content(frame)
+                content = loaded_content(frame)
                 self.course.read(
-                    KeptInput(self.name, {partition: found}.__getitem__, is_whole(self.name)), partition
+                    KeptInput(self.name, {partition: content}.__getitem__, is_whole(self.name)), partition
                 )
 
     def load(self, manager: Any, loading: dg.InputContext) -> object:
         """Load the input. Raises: ReadRefused: its IO manager keeps files, and not the table that was verified."""
-        types = [each for each in self.recorded.values() if each]
-        if not (types and self.is_declared and (keeps_by_run(manager) or isinstance(manager, BindsContent))):
+        media_types = [media_type for media_type in self.recorded.values() if media_type]
+        if not media_types or not self.is_declared:
+            return manager.load_input(loading)
+        keeps_files = keeps_by_run(manager) or isinstance(manager, BindsContent)
+        if not keeps_files:
             return manager.load_input(loading)
         # A function that writes its table by itself may have returned a value that tells of it.
-        if all(map(is_only_checked, types)):
-            own = manager.beside(self.context.instance) if isinstance(manager, BindsContent) else manager
-            if not is_table(value := own.load_input(loading)):
+        if all(map(is_only_checked, media_types)):
+            value_manager = (
+                manager.beside(self.context.instance) if isinstance(manager, BindsContent) else manager
+            )
+            value = value_manager.load_input(loading)
+            if not is_table(value):
                 return value
         text = (
             f"{self.name} is a table in an engine, and {type(manager).__name__} does not have its rows: name it in"
@@ -114,9 +124,12 @@ class EngineInput:
         )
         raise ReadRefused(text, [TermForm("input_not_bound", {"asset": self.name})], self.course.answer)
 
-    def _ask(self, partitions: Iterable[str]) -> list[str]:
+    def _recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
+        """The media type in each partition's record; empty without a digest. The node's answers are cached."""
         if not self.recorded:
-            self.recorded = {each: self.course.recorded_as(self.name, each) for each in partitions}
+            self.recorded = {
+                partition: self.course.recorded_as(self.name, partition) for partition in partitions
+            }
         return list(self.recorded.values())
 
     def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[Target]]) -> None:
@@ -132,27 +145,26 @@ class EngineInput:
                 return belongs_in(node, partition, target().table.partition_column)
 
             def content(partition: str) -> tuple[Measured, object]:
-                kind = self.recorded[partition]
-                return recorded_content(target(), belongs(partition), kind) if kind else UNBOUND, UNREAD
+                media_type = self.recorded[partition]
+                if not media_type:
+                    return UNBOUND, UNREAD
+                return recorded_content(target(), belongs(partition), media_type), UNREAD
 
-            for partition, kind in self.recorded.items():
+            for partition, media_type in self.recorded.items():
                 try:
                     self.course.read(KeptInput(name, content, partners=is_whole(name)), partition)
                 except FileMissingError as exc:
                     # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
-                    if is_in_engine(kind):
+                    if is_in_engine(media_type):
                         raise missing(f"{name} is not in its declared place: {exc}", name) from exc
                 except ReadRefused as exc:
                     # A partition that was never made has no rows.
-                    if (
-                        not partition
-                        or exc.codes != ["lineage_missing"]
-                        or target().has_rows(belongs(partition))
-                    ):
+                    is_unrecorded_partition = bool(partition) and exc.codes == ["lineage_missing"]
+                    if not is_unrecorded_partition or target().has_rows(belongs(partition)):
                         raise
 
 
-def _of_manager(manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack) -> Target | None:
+def _table_of_manager(manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack) -> Target | None:
     """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
     if (table := table_behind(manager, loading)) is not None:
         with contextlib.suppress(ConfigError):

@@ -28,9 +28,13 @@ def is_in_engine(step: GovernedStep, context: StepExecutionContext, key: dg.Asse
     """Whether an output is a query, or a table that its function has written by itself."""
     if isinstance(value, Query):
         return True
-    table = step.tables.table(context, key) if step.dbt is None else None
-    is_name = table is not None and isinstance(value, str) and table.is_named(value, key.path[-1])
-    return table is not None and (value is NoValueSentinel or isinstance(value, TELLING) or is_name)
+    if step.dbt is not None:
+        return False
+    table = step.tables.table(context, key)
+    if table is None:
+        return False
+    is_table_name = isinstance(value, str) and table.is_named(value, key.path[-1])
+    return value is NoValueSentinel or isinstance(value, TELLING) or is_table_name
 
 
 class TableOutput(EngineOutput):
@@ -59,8 +63,8 @@ class TableOutput(EngineOutput):
         )
 
     def look(self) -> Mapping[str, Measured]:
-        held = cast("Held", self._step.held(self._context, self._key))
-        return self._step.tables.after_work(self._context, self._key, held)
+        under_permit = cast("Held", self._step.under_permit(self._context, self._key))
+        return self._step.tables.after_work(self._context, self._key, under_permit)
 
     def stored(self) -> Mapping[str, Measured]:
         step, contents = self._step, super().stored()

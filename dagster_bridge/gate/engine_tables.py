@@ -59,17 +59,20 @@ class EngineTables:
         """The table of an asset; None if it has another place, or a wrong one."""
         return table_of("/".join(key.path), metadata_in(context, key), self.data)
 
-    def made(self, context: StepExecutionContext) -> dict[dg.AssetKey, Making]:
-        """The outputs of a step, or of the graph around it, that may stay in an engine."""
-        found: dict[dg.AssetKey, Making | None] = {
-            each.key: each.in_engine(has_table=self.table(context, each.key) is not None)
-            for each in origins_of(context)
+    def makings(self, context: StepExecutionContext) -> dict[dg.AssetKey, Making]:
+        """How each output that may stay in an engine is made. For an op of a graph, these are the graph's outputs."""
+        makings: dict[dg.AssetKey, Making | None] = {
+            origin.key: origin.in_engine(has_table=self.table(context, origin.key) is not None)
+            for origin in origins_of(context)
         }
-        return {key: making for key, making in found.items() if making}
+        return {key: making for key, making in makings.items() if making}
 
     def require_no_trial(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
         """Raises: WriteRefused: a trial would write the tables of these outputs."""
-        for key in keys if self.is_trial else ():
+        if not self.is_trial:
+            return
+        key = next(iter(keys), None)
+        if key is not None:
             text = (
                 f"{name_in(context, key)} has a table in an engine, and a trial could replace production's rows: try it"
                 " in a preview with a database of its own, and say so with govern(defs, preview_writes='allow'). If"
@@ -98,24 +101,29 @@ class EngineTables:
             return place_digest(target.dataset())
 
     def before_work(
-        self, context: StepExecutionContext, key: dg.AssetKey, held: Held, *, has_query: bool
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held, *, has_query: bool
     ) -> None:
         """Check an output before the step's function runs.
 
         Raises:
             WriteRefused: the table cannot be replaced, or no look at it could confirm the permit.
         """
-        with refusing(WriteRefused, f"the work on {name_in(context, key)} does not begin", held.answer):
+        with refusing(
+            WriteRefused, f"the work on {name_in(context, key)} does not begin", under_permit.answer
+        ):
             if not has_query:
-                require_checkable(held.permitted, held.declared)
+                require_checkable(under_permit.permitted, under_permit.declared)
             with self.opened(context, key) as target:
-                parts = _parts(context, key, target, partitions_of(context, key))
+                filters = _partition_filters(context, key, target, partitions_of(context, key))
                 if has_query:
                     from comity.steps.engines.publishing import require_publishable
 
-                    require_publishable(target, held.permitted, parts)
+                    require_publishable(target, under_permit.permitted, filters)
                 else:
-                    self.before[key] = held, look_before(target, held.permitted, parts, self._names(context))
+                    self.before[key] = (
+                        under_permit,
+                        look_before(target, under_permit.permitted, filters, self._table_names(context)),
+                    )
 
     def publish(
         self,
@@ -139,83 +147,90 @@ class EngineTables:
         ):
             require_together(permitted)
             if permitted:
-                self._require_parents(context, key, target, query)
-            parts = _parts(context, key, target, partitions_of(context, key))
+                self._require_only_inputs_read(context, key, target, query)
+            filters = _partition_filters(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
-            return publish(target, query, next(iter(permitted), None), parts, subject)
+            return publish(target, query, next(iter(permitted), None), filters, subject)
 
-    def _require_parents(
+    def _require_only_inputs_read(
         self, context: StepExecutionContext, key: dg.AssetKey, target: Target, query: Query
     ) -> None:
         """Refuse a query that names the table of an asset which is not among its inputs. Its classes would be lost."""
         from comity.steps.engines.statements import tables_read
 
-        graph, own = _whole_graph(context), self.table(context, key)
-        tables = {
-            name: table
-            for each in graph.get_all_asset_keys()
-            if (table := table_of(name := "/".join(each.path), graph.get(each).metadata, self.data))
-            is not None
-            and own is not None
-            and table.connection == own.connection
-        }
-        read = target.among(tables_read(target, query.sql), tables)
-        declared = {read.get("/".join(each.path)) for each in (key, *graph.get(key).parent_keys)}
-        if others := sorted(asset for asset, name in read.items() if name not in declared):
-            said = (
-                f"the query reads the table of {', '.join(others)}, which is not an input: add that to `deps`"
-            )
-            raise unwritable("query_invalid", said)
+        graph, output_table = _whole_graph(context), self.table(context, key)
+        same_connection: dict[str, Table] = {}
+        for asset_key in graph.get_all_asset_keys():
+            asset = "/".join(asset_key.path)
+            table = table_of(asset, graph.get(asset_key).metadata, self.data)
+            if table is not None and output_table is not None and table.connection == output_table.connection:
+                same_connection[asset] = table
+        read = target.among(tables_read(target, query.sql), same_connection)
+        declared = {read.get("/".join(asset_key.path)) for asset_key in (key, *graph.get(key).parent_keys)}
+        if undeclared := sorted(asset for asset, name in read.items() if name not in declared):
+            text = f"the query reads the table of {', '.join(undeclared)}, which is not an input: add that to `deps`"
+            raise unwritable("query_invalid", text)
 
-    def after_work(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> dict[str, Measured]:
+    def after_work(
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held
+    ) -> dict[str, Measured]:
         """The content of each partition of a table that the function has written by itself.
 
         Raises:
             WriteRefused: it has more than the permit allows, or cannot be read.
         """
         try:
-            return self._look_after(context, key, held)
+            return self._look_after(context, key, under_permit)
         except WriteRefused:
             # The step ends here, and a loader has written its other tables too.
-            for other, (its, _) in list(self.before.items()):
+            for other_key, (other_under_permit, _) in list(self.before.items()):
                 try:
-                    self._look_after(context, other, its)
+                    self._look_after(context, other_key, other_under_permit)
                 except WriteRefused as exc:
                     context.log.warning("Comity: %s", exc)
             raise
 
-    def _names(self, context: StepExecutionContext) -> Iterator[str]:
+    def _table_names(self, context: StepExecutionContext) -> Iterator[str]:
         """Yield the name of each asset's table, without its schema. An IO manager names a table after its asset."""
         graph = _whole_graph(context)
         for key in graph.get_all_asset_keys():
             table = table_of("/".join(key.path), graph.get(key).metadata, self.data)
             yield (table.parts(str, key.path[-1]) if table is not None else key.path)[-1]
 
-    def _look_after(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> dict[str, Measured]:
+    def _look_after(
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held
+    ) -> dict[str, Measured]:
         what = f"the function has run, and {name_in(context, key)} is not recorded"
-        with refusing(WriteRefused, what, held.answer), self.opened(context, key) as target:
-            parts = _parts(context, key, target, partitions_of(context, key))
+        with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
+            filters = _partition_filters(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
-            _, before = self.before.pop(key, (held, Before()))
-            return look_after(target, held.permitted, parts, subject, before, self._names(context))
+            _, before = self.before.pop(key, (under_permit, Before()))
+            return look_after(
+                target, under_permit.permitted, filters, subject, before, self._table_names(context)
+            )
 
-    def beside_value(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> None:
+    def beside_value(self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held) -> None:
         """Look at the declared table of an output whose function has returned a value. It may have written both.
 
         Raises:
             WriteRefused: the table has more than the permit allows, or cannot be read.
         """
-        if not held.must_see or self.is_trial or self.table(context, key) is None:
+        if not under_permit.must_see or self.is_trial or self.table(context, key) is None:
             return
         what = f"the function has run, and {name_in(context, key)} is not recorded"
-        with refusing(WriteRefused, what, held.answer), self.opened(context, key) as target:
+        with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             engine = target.engine
             with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
+                name = engine.found(target.name)
+                if name is None:
+                    return
                 # A view may show the version before, as that of Comity's IO manager does.
-                if (name := engine.found(target.name)) is not None and name[-1] in engine.beside(name):
-                    for belongs in _parts(context, key, target, partitions_of(context, key)).values():
-                        rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
-                        require_within(rows, held.permitted)
+                is_view = name[-1] not in engine.beside(name)
+                if is_view:
+                    return
+                for belongs in _partition_filters(context, key, target, partitions_of(context, key)).values():
+                    rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
+                    require_within(rows, under_permit.permitted)
 
 
 def _whole_graph(context: StepExecutionContext) -> AssetGraph:
@@ -238,15 +253,16 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
         UnwritableError: it cannot.
     """
     is_same = all(
-        (each.obligations, each.values) == (permitted[0].obligations, permitted[0].values)
-        for each in permitted
+        (output.obligations, output.values) == (permitted[0].obligations, permitted[0].values)
+        for output in permitted
     )
-    by_row = is_same and not any(all_obliged(each.obligations) for each in permitted[:1])
-    require_alike([replace(each, obligations=[]) for each in permitted] if by_row else permitted)
+    by_row = is_same and not (permitted and all_obliged(permitted[0].obligations))
+    require_alike([replace(output, obligations=[]) for output in permitted] if by_row else permitted)
 
 
-def _parts(
+def _partition_filters(
     context: StepExecutionContext, key: dg.AssetKey, target: Target, partitions: Iterable[str]
 ) -> dict[str, Belongs]:
+    """For each partition, the condition that selects its rows in the table."""
     node = context.job_def.asset_layer.get(key)
-    return {each: belongs_in(node, each, target.table.partition_column) for each in partitions}
+    return {partition: belongs_in(node, partition, target.table.partition_column) for partition in partitions}

@@ -66,15 +66,17 @@ def _project_frames(trace: TracebackType | None) -> TracebackType | None:
     frames: list[TracebackType] = []
     while trace is not None:
         package = str(trace.tb_frame.f_globals.get("__name__", "")).partition(".")[0]
-        is_other = package.startswith("dagster") or package == "comity" or package in sys.stdlib_module_names
+        is_library = (
+            package.startswith("dagster") or package == "comity" or package in sys.stdlib_module_names
+        )
         # Dagster cannot report an error without any frame.
-        if not is_other or (trace.tb_next is None and not frames):
+        if not is_library or (trace.tb_next is None and not frames):
             frames.append(trace)
         trace = trace.tb_next
-    found: TracebackType | None = None
-    for each in reversed(frames):
-        found = TracebackType(found, each.tb_frame, each.tb_lasti, each.tb_lineno)
-    return found
+    shortened: TracebackType | None = None
+    for frame in reversed(frames):
+        shortened = TracebackType(shortened, frame.tb_frame, frame.tb_lasti, frame.tb_lineno)
+    return shortened
 
 
 class StepRefused(GovernanceFailure):
@@ -140,9 +142,9 @@ def failure_of(error: errors.StepError) -> GovernanceFailure:
     if error.answer is not None:
         metadata[INTENT] = dg.MetadataValue.text(error.intent)
         metadata[VOTES] = dg.MetadataValue.json(dict(error.answer.votes))
-    may_help = error.outcome == "unavailable"
+    retry_may_help = error.outcome == "unavailable"
     failure = _FAILURES[type(error)](
-        description=f"Comity: {error}", metadata=metadata, allow_retries=may_help
+        description=f"Comity: {error}", metadata=metadata, allow_retries=retry_may_help
     )
     failure.local, failure.retryable = error.is_local, error.retryable
     return failure

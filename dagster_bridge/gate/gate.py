@@ -2,6 +2,15 @@
 
 Dagster loads a step's inputs before it calls the step's function. So the IO manager of an input or the function may be
 the first to ask. Both ask the same gate, and the node sees one intent per run and unit of work.
+
+A step runs in this order:
+
+1. `Gate.step` asks the node, and caches the answer as a `GovernedStep`.
+2. `ProjectStores.load`, or one of Comity's IO managers, verifies each input that Dagster loads.
+3. `Gate.enter` verifies the other inputs, checks the outputs, and has the node record their start.
+4. The function runs. `WatchedResults` inspects its results before Dagster sees them.
+5. `Gate.looked_at` compares each output with the inputs. A copy of a classed column may narrow the permit.
+6. `ProjectStores`, or one of Comity's IO managers, applies the permit, and has the node record the version.
 """
 
 from __future__ import annotations
@@ -15,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import dagster as dg
 
@@ -89,7 +98,7 @@ _RUN_AGAIN: Final = (
 )
 _FAILED: Final = "failed"
 """The outcome of a run with a permitted step that failed in its own code."""
-_FROM_LOWEST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
+_OUTCOMES_FROM_LOWEST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +127,14 @@ class GateOptions:
     sources: Sources = field(default_factory=Sources, compare=False)
 
 
+class _Attempt(NamedTuple):
+    run: str
+    step: str
+    earlier_attempts: int
+
+
 @dataclass(slots=True)
-class _Entry:
+class _CachedAnswer:
     """The cached answer for one step. The lock lets one thread ask while the others wait."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -144,7 +159,7 @@ class Gate:
         self._clock = clock
         self._client: NodeClient | None = None
         self._tickets: OrderedDict[tuple[str, str], str] = OrderedDict()
-        self._entries: OrderedDict[tuple[str, str, int], _Entry] = OrderedDict()
+        self._answers: OrderedDict[_Attempt, _CachedAnswer] = OrderedDict()
         self._lock = threading.Lock()
 
     @as_failures()
@@ -157,8 +172,9 @@ class Gate:
         context = current_step()
         if context is None:
             return None
-        if (tables := self.tables(context)).is_trial:
-            tables.require_no_trial(context, tables.made(context))
+        tables = self.tables(context)
+        if tables.is_trial:
+            tables.require_no_trial(context, tables.makings(context))
         step = self.step(context)
         if step is not None:
             step.begin(context)
@@ -177,19 +193,21 @@ class Gate:
         return WatchedResults(context, self.step(context), self.names).look(event)
 
     def looked_at(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
-        """An output after a look at its values: for copies under a permit, and for advice in audit mode."""
-        step, key = (
-            self.step(context),
-            context.step.step_output_named(output.output_name).properties.asset_key,
-        )
+        """Search an output for copies of classed columns, and return the output to store.
+
+        Under a permit, a copy may narrow that permit. In audit mode, the values only serve for advice.
+        """
+        step = self.step(context)
+        key = context.step.step_output_named(output.output_name).properties.asset_key
         if key is None:
             return output
-        if self._entry(context).in_audit_mode and not isinstance(output.value, NO_ROWS):
+        if self._cached_answer(context).in_audit_mode and not isinstance(output.value, NO_ROWS):
             advise(self.client(), name_in(context, key), lambda: output.value)
         if step is None or not step.has_permit:
             return output
-        before, output = step.answer.outcome, compared(step, context, key, output)
-        if step.answer.outcome != before:
+        outcome_before = step.answer.outcome
+        output = compared(step, context, key, output)
+        if step.answer.outcome != outcome_before:
             _lower_outcome(context, step.answer.outcome)
         return output
 
@@ -198,30 +216,33 @@ class Gate:
         step = self.step(context)
         if step is None or not step.has_permit or step.dbt is None:
             return command
-        return step.dbt.held(command, next((each.values for each in step.answer.outputs), None))
+        return step.dbt.governed_command(
+            command, next((output.values for output in step.answer.outputs), None)
+        )
 
     def failed(self, context: StepExecutionContext, error: BaseException) -> None:
         """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
         # A fault here must not hide the error of the step.
         with contextlib.suppress(Exception):
             _lower_outcome(context, _outcome_of(error))
-        step = self._entry(context).step
+        step = self._cached_answer(context).step
         if isinstance(error, GovernanceFailure):
             shorten_trace(error)
         with contextlib.suppress(Exception):
-            self._tell_node(context, step, error)
+            self._report_failure(context, step, error)
 
-    def _tell_node(
+    def _report_failure(
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
     ) -> None:
+        """Tell the node that a step has failed, and of the refusals that only this process or dbt knows."""
         codes = codes_of(error) if isinstance(error, GovernanceFailure) else []
         run, key = context.run_id, context.step.key
         if step is not None:
             step.say_failed(codes)
         if isinstance(error, GovernanceFailure):
             if error.local:
-                made = sorted(assets_concerned(context)[0])
-                say_refused(self.client(), RefusalForm(run, key, made, error.description or "", codes))
+                outputs = sorted(assets_concerned(context)[0])
+                say_refused(self.client(), RefusalForm(run, key, outputs, error.description or "", codes))
         elif step is not None:
             problems = step.dbt.problems() if step.dbt is not None else {}
             for model, problem in problems.items():
@@ -230,7 +251,7 @@ class Gate:
 
     def stated(self, context: StepExecutionContext) -> frozenset[str]:
         """The inputs that the step's form named. The node has said nothing about other inputs."""
-        return self._entry(context).stated
+        return self._cached_answer(context).stated
 
     @as_failures()
     def step(self, context: StepExecutionContext) -> GovernedStep | None:
@@ -243,19 +264,19 @@ class Gate:
             return None
         if pools(context.op_def):
             return None
-        entry = self._entry(context)
-        with entry.lock:
-            if not entry.asked:
+        cached = self._cached_answer(context)
+        with cached.lock:
+            if not cached.asked:
                 if isinstance(self.options.home, LocalNode):
                     begin_locally(context, self.options.home, self.options.unbound.previews)
                 facts = self._facts(context)
                 if facts is not None:
-                    entry.stated = facts.read
-                    entry.step = self._ask(context, facts)
-                if entry.step is None or not entry.step.has_permit:
-                    self._require_no_preview(context, entry.step)
-                entry.asked = True
-            return entry.step
+                    cached.stated = facts.read
+                    cached.step = self._ask(context, facts)
+                if cached.step is None or not cached.step.has_permit:
+                    self._require_no_preview(context, cached.step)
+                cached.asked = True
+            return cached.step
 
     def tables(self, context: StepExecutionContext) -> EngineTables:
         """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
@@ -282,29 +303,29 @@ class Gate:
                 )
         return self._client
 
-    def names(self, assets: frozenset[str], made: frozenset[str] = frozenset()) -> bool | None:
+    def names(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
         """Whether the node's list of governed assets names any of these; None if there is no list.
 
         Args:
-            made: the assets that the step makes, if the question is about a whole step.
+            outputs: the assets that the step makes, if the question is about a whole step.
 
         Raises:
             ConfigError: the list cannot be read.
         """
         governed = read_governed_assets(self.options.home)
-        return None if governed is None else governed.concerns(made, assets)
+        return None if governed is None else governed.concerns(outputs, assets)
 
-    def _entry(self, context: StepExecutionContext) -> _Entry:
-        key = (context.run_id, context.step.key, context.previous_attempt_count)
+    def _cached_answer(self, context: StepExecutionContext) -> _CachedAnswer:
+        attempt = _Attempt(context.run_id, context.step.key, context.previous_attempt_count)
         with self._lock:
-            entry = self._entries.setdefault(key, _Entry())
-            self._entries.move_to_end(key)
-            while len(self._entries) > STEPS_MAX:
-                self._entries.popitem(last=False)
-            return entry
+            cached = self._answers.setdefault(attempt, _CachedAnswer())
+            self._answers.move_to_end(attempt)
+            while len(self._answers) > STEPS_MAX:
+                self._answers.popitem(last=False)
+            return cached
 
     def _require_no_preview(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
-        """Check that a step whose results no policy covers does not write in production's place if it is in a preview.
+        """Check that a step without a permit does not replace production's data from a preview.
 
         In branch deployments of Dagster+ such steps run as before Comity.
 
@@ -312,29 +333,30 @@ class Gate:
             StepRefused: it does, and the definitions do not say that previews have stores of their own.
         """
         preview = step.answer.apart if step is not None else self.options.credential
-        if (
-            not preview.startswith(PREVIEW)
-            or self.options.unbound.previews != "refuse"
-            or is_branch_deployment(os.environ)
-        ):
+        if not preview.startswith(PREVIEW):
             return
-        made = sorted(assets_concerned(context)[0])
-        why = f"no policy is enforced for {', '.join(made)}, so it" if made else ""
-        for name, writer in () if made else written_in_place(context):
+        has_own_stores = self.options.unbound.previews != "refuse"
+        if has_own_stores or is_branch_deployment(os.environ):
+            return
+        if outputs := sorted(assets_concerned(context)[0]):
+            why = f"no policy is enforced for {', '.join(outputs)}, so it"
+        elif in_place := list(written_in_place(context)):
+            name, writer = in_place[-1]
             why = f"{writer} keeps {name} in production's location, so it"
-        if why:
-            raise StepRefused(
-                f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"
-                " cover it, or give previews stores of their own, and say so with"
-                " govern(defs, preview_writes='allow')",
-                [TermForm("preview_not_apart", {"realm": preview})],
-            )
+        else:
+            return
+        raise StepRefused(
+            f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"
+            " cover it, or give previews stores of their own, and say so with"
+            " govern(defs, preview_writes='allow')",
+            [TermForm("preview_not_apart", {"realm": preview})],
+        )
 
     def _facts(self, context: StepExecutionContext) -> StepFacts | None:
-        """The facts of a step; None if it has none that an intent could hold, and no policy is enforced for it.
+        """The facts for a step's intent; None if they are invalid, and no policy is enforced for the step.
 
         Raises:
-            StepRefused: a policy may cover the step.
+            StepRefused: they are invalid, and a policy may cover the step.
         """
         try:
             return step_facts(context, self.options.stores, self.options.unseen)
@@ -346,9 +368,17 @@ class Gate:
             raise StepRefused(str(exc), [cause]) from exc
 
     def _ask(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
-        where, began = context.step.key, self._clock()
+        """Ask the node, and wait for its decision. Returns None if the step runs ungoverned.
 
-        def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
+        A step runs without a decision in two cases. The node is unreachable or a setting is wrong, and no policy can
+        cover the step. Or the node has a fault, and all outputs are only observed.
+
+        Raises:
+            StepError: the step is refused or still deferred, or it needs a decision and gets none.
+        """
+        step_key, began = context.step.key, self._clock()
+
+        def log_wait(answer: StepAnswer, needs: str, left_s: float) -> None:
             text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
             context.log.info(text, facts.form.step, left_s, needs, answer.intent[:INTENT_SHOWN])
 
@@ -359,42 +389,42 @@ class Gate:
             form, code = with_sources(
                 self._form(facts), self.options.code, listed(self.options.sources, facts.made)
             )
-            answer = decided(client, form, self.options.wait_max_s, tell, code.root)
+            answer = decided(client, form, self.options.wait_max_s, log_wait, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
             if not waited and not may_govern(self.options.home, facts.made, facts.origins):
                 return None
-            what = f"step {where} may be governed and cannot be decided"
+            what = f"step {step_key} may be governed and cannot be decided"
             raise unavailable(what, exc) from exc
         except NodeError as exc:
             if not isinstance(exc, DENIED) and self._is_observed(facts):
                 return None
-            raise not_asked(where, exc) from exc
-        self._entry(context).in_audit_mode = answer.in_audit_mode
+            raise not_asked(step_key, exc) from exc
+        self._cached_answer(context).in_audit_mode = answer.in_audit_mode
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
         if answer.outcome in GOES_AHEAD:
             if answer.outcome == "restrict":
                 _lower_outcome(context, answer.outcome)
             # If no output is judged, only the governed inputs are verified.
-            own = self.options
+            options = self.options
             return GovernedStep(
                 client,
                 form,
                 answer,
                 code,
-                wait_max_s=own.wait_max_s,
+                wait_max_s=options.wait_max_s,
                 origins=facts.origins,
-                unbound=own.unbound,
-                may_govern=partial(may_govern, own.home, ()),
+                unbound=options.unbound,
+                may_govern=partial(may_govern, options.home, ()),
                 tables=self.tables(context),
             )
         if answer.outcome == "refuse":
             # The step's retry policy sees the failure. The run's retry policy reads the tags.
             tags = no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
-        raise not_permitted(where, answer, self._clock() - began, _RUN_AGAIN)
+        raise not_permitted(step_key, answer, self._clock() - began, _RUN_AGAIN)
 
     def _is_observed(self, facts: StepFacts) -> bool:
         """Whether everything that a step makes is under observation, so that a fault of the node must not stop it."""
@@ -404,6 +434,7 @@ class Gate:
         return False
 
     def _form(self, facts: StepFacts) -> StepForm:
+        """The step's request to the node: its facts, with the code, purpose and credential from `govern`."""
         options, form = self.options, facts.form
         requester = options.requester
         purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)
@@ -425,9 +456,9 @@ class Gate:
 
     def _ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
         """The launch ticket of the run for a purpose. It covers all assets that the run is to make."""
-        named = facts.form.run, purpose
+        run_and_purpose = facts.form.run, purpose
         with self._lock:
-            if named not in self._tickets:
+            if run_and_purpose not in self._tickets:
                 partitions = sorted({output.partition for output in facts.form.outputs} - {""})
                 ticket = requester.sign_ticket(
                     TicketFacts(
@@ -438,10 +469,10 @@ class Gate:
                         purpose=purpose,
                     )
                 )
-                self._tickets[named] = encoded_ticket(ticket)
+                self._tickets[run_and_purpose] = encoded_ticket(ticket)
                 while len(self._tickets) > STEPS_MAX:
                     self._tickets.popitem(last=False)
-            return self._tickets[named]
+            return self._tickets[run_and_purpose]
 
 
 def options_of(definitions: dg.Definitions) -> GateOptions | None:
@@ -454,8 +485,8 @@ def _outcome_of(error: BaseException) -> str:
     """The outcome of a run, one of whose steps has failed for good."""
     if not isinstance(error, GovernanceFailure):
         return _FAILED
-    said: Any = error.metadata[OUTCOME].value
-    return str(said)
+    outcome: Any = error.metadata[OUTCOME].value
+    return str(outcome)
 
 
 def _lower_outcome(context: StepExecutionContext, outcome: str) -> None:
@@ -464,10 +495,12 @@ def _lower_outcome(context: StepExecutionContext, outcome: str) -> None:
     Only the launch gate makes the tag. Without it nothing happens. Steps that read results of the same run are decided
     when they begin, and a permitted step may still fail.
     """
-    if OUTCOME not in context.dagster_run.tags or outcome not in _FROM_LOWEST:
+    if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_FROM_LOWEST:
         return
     # Another step of the run may have changed the tag since this process began.
     run = context.instance.get_run_by_id(context.run_id)
-    before = run.tags.get(OUTCOME, "") if run is not None else ""
-    if before in _FROM_LOWEST and _FROM_LOWEST.index(outcome) < _FROM_LOWEST.index(before):
+    run_outcome = run.tags.get(OUTCOME, "") if run is not None else ""
+    if run_outcome not in _OUTCOMES_FROM_LOWEST:
+        return
+    if _OUTCOMES_FROM_LOWEST.index(outcome) < _OUTCOMES_FROM_LOWEST.index(run_outcome):
         context.instance.add_run_tags(context.run_id, {OUTCOME: outcome})

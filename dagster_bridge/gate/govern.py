@@ -99,9 +99,9 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     check_dagster()
     _check_definitions(definitions)
     _check_options(socket, token, credential, requester, ticket)
-    code, entry = _measured(code_root)
-    place = _node(home, socket, code)
-    definitions = _kept_apart(definitions, place)
+    code, entry = _measure_code(code_root)
+    place = _node_place(home, socket, code)
+    definitions = _for_local_node(definitions, place)
     credential, requester = who_asks(credential, requester, ticket, place)
     options = GateOptions(
         code=code,
@@ -120,7 +120,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         unseen=frozenset(unseen_assets(definitions, data or {})),
         sources=sources_of(definitions, entry) if entry is not None else {},
     )
-    _place(definitions, gate := Gate(options))
+    _place_gates(definitions, gate := Gate(options))
     return _with_sensors(definitions, gate)
 
 
@@ -134,8 +134,8 @@ def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
     return with_copy_sensors(definitions, gate)
 
 
-def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:
-    """The definitions for a local node: samples stand for partners' assets, and rules keep results in its folder."""
+def _for_local_node(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:
+    """Under a local node, let samples replace partners' assets. If it has rules, keep results in its folder."""
     if not isinstance(place, LocalNode) or in_test():
         return definitions
     definitions = with_samples(definitions, place, apart=place.ruled)
@@ -147,7 +147,7 @@ def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Defi
     return for_trial(definitions, dg.FilesystemIOManager(base_dir=str(place.data)), OUTSIDE, keys)
 
 
-def _facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
+def _facts_for_launcher(definitions: dg.Definitions, gate: Gate) -> GateFacts:
     options = gate.options
     # No launcher reads the facts of a step's process.
     sources = listed(options.sources, () if is_step_process() else options.sources)
@@ -162,7 +162,7 @@ def _facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
         stores=dict(sorted(options.stores.items())),
         unseen=tuple(sorted(options.unseen)),
         purposes=dict(sorted(options.purpose.of_assets.items())),
-        sources=form_of({name: each.lists for name, each in sources.items()}),
+        sources=form_of({name: source.lists for name, source in sources.items()}),
         pooled=tuple(sorted(pooled_assets(definitions))),
     )
 
@@ -185,15 +185,15 @@ def _check_options(
 
 def _check_definitions(definitions: object) -> None:
     if not isinstance(definitions, dg.Definitions):
-        lazily = "; govern what @definitions makes inside of its function: return govern(defs)"
+        advice = "; govern what @definitions makes inside of its function: return govern(defs)"
         raise ConfigError(
             f"govern() takes dg.Definitions, not {type(definitions).__name__}"
-            + (lazily if callable(definitions) else "")
+            + (advice if callable(definitions) else "")
         )
     warn_of_misspelled(definitions)
 
 
-def _place(definitions: dg.Definitions, gate: Gate) -> None:
+def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
     """Put the gate before everything that a run of these definitions can execute, and tell the launcher of it."""
     place_step_gates(ProjectStores())
     place_dbt_gate()
@@ -203,20 +203,22 @@ def _place(definitions: dg.Definitions, gate: Gate) -> None:
         if gate.options.code.cells:
             # People run a cell of a notebook again after they have changed an option or another cell.
             remove_gate(op)
-        before = gate_of(op)
-        if before is None:
+        earlier_gate = gate_of(op)
+        if earlier_gate is None:
             place_gate(op, gate)
-        elif not isinstance(before, Gate) or before.options != gate.options:
+        elif not isinstance(earlier_gate, Gate) or earlier_gate.options != gate.options:
             raise ConfigError(
                 f"op {op.name} is governed already, with other options: govern all definitions in one call"
             )
-        elif before is not gate:
+        elif earlier_gate is not gate:
             # The last call knows all resources.
-            before.options.sources.update(gate.options.sources)
-    announce(definitions, _facts(definitions, gate))
+            earlier_gate.options.sources.update(gate.options.sources)
+    announce(definitions, _facts_for_launcher(definitions, gate))
 
 
-def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurement) -> NodePlace | None:
+def _node_place(
+    home: Path | str | None, socket: Path | str | None, code: CodeMeasurement
+) -> NodePlace | None:
     """The node that is asked. If there is none, definitions still load, and the first step fails."""
     if socket is not None and home is None:
         # The environment may name a home for the list of governed assets.
@@ -225,7 +227,7 @@ def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurem
     return chosen_place(home, code.root, notebook=bool(code.cells))
 
 
-def _measured(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
+def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
     """Measure the code that has called `govern`, and the installed packages. Also returns the entry of its sources."""
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)
@@ -239,4 +241,6 @@ def _measured(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | Non
     measure_context(code)
     entry = calling_files(caller)[-1]
     # A trial of `comity dev` is governed by Comity's own program, whose files are no project's source.
-    return code, None if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]) else entry
+    if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]):
+        return code, None
+    return code, entry

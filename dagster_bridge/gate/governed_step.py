@@ -100,24 +100,24 @@ class GovernedStep(Course):
     )
     """The partitions of the outputs in Delta or Iceberg."""
     checks: CheckReports = field(init=False)
-    _held_more: bool = False
-    """Whether a result has had columns that its permit does not list."""
-    _keys: dict[str, dg.AssetKey] | None = None
+    _has_seen_withheld: bool = False
+    """Whether a result came while the permit withheld data, or had columns that the permit does not list."""
+    _output_keys: dict[str, dg.AssetKey] | None = None
     """The result of `outputs_of`."""
     _places: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: `PLACE`."""
-    _made_from: dict[str, list[str] | None] = field(init=False)
+    _inputs_by_output: dict[str, list[str] | None] = field(init=False)
     """The inputs that each output names."""
 
     def __post_init__(self) -> None:
-        self._made_from = {each.asset: each.reads for each in self.form.outputs}
-        self.checks = CheckReports(self.client, self.reads, frozenset(self._made_from))
+        self._inputs_by_output = {output.asset: output.reads for output in self.form.outputs}
+        self.checks = CheckReports(self.client, self.reads, frozenset(self._inputs_by_output))
 
     @property
     def withholds(self) -> bool:
         """Whether the step's functions see values that its outputs may not have."""
         return (
-            self._held_more
+            self._has_seen_withheld
             or self.answer.outcome == "restrict"
             or any(output.mode == "restrict" or output.obligations for output in self.answer.outputs)
         )
@@ -131,28 +131,32 @@ class GovernedStep(Course):
         if self.has_started:
             return
         # A step without outputs under a permit, such as a check, has governed inputs too.
-        self._look_at_inputs(context)
+        self._verify_unloaded_inputs(context)
         if self.has_permit:
             require_sealed_between_ops(context, self.answer)
             if self.withholds or self.answer.sealed:
-                self._check_types(context)
+                self._require_no_reporting_types(context)
             self._begin_outputs(context)
         self.client.work_begins(context.log.warning)
 
     def begin_again(self, context: StepExecutionContext) -> None:
         """Repeat the checks that depend on the permit, after a second decision has narrowed it."""
         if self.withholds:
-            self._check_types(context)
+            self._require_no_reporting_types(context)
         recorded = {asset for asset, _ in self.done}
         for name, key in self.outputs_of(context):
-            held = self.held(context, key) if self.lakes.get(key) else None
-            if held is not None and held.permitted.asset not in recorded:
-                self.lakes[key] = lake_outputs(self, context, name, held)
+            if not self.lakes.get(key):
+                continue
+            under_permit = self.under_permit(context, key)
+            if under_permit is not None and under_permit.permitted.asset not in recorded:
+                self.lakes[key] = lake_outputs(self, context, name, under_permit)
 
     def require_promotable(self, slot: Slot) -> None:
+        """Raises: UnwritableError: a blocking check has failed for the new version."""
         self.checks.require_none_bars(asset_spelled(slot.name))
 
     def recorded(self, version: NewVersion) -> None:
+        """Note a recorded version, and report the results of checks that waited for it."""
         Course.recorded(self, version)
         self.checks.promoted(asset_spelled(version.slot.name), version.slot.partition, version.actuation)
 
@@ -171,12 +175,12 @@ class GovernedStep(Course):
             self.require_recordable(outputs[0], context, output_name)
         return outputs
 
-    def held(self, context: StepExecutionContext, key: dg.AssetKey) -> Held | None:
-        """An output under its permit; None if the permit allows no partition of it."""
-        outputs, name = self._permitted_of(context, key), name_in(context, key)
+    def under_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> Held | None:
+        """An output under the permit of its strictest partition; None if no partition is permitted."""
+        outputs, name = self._permitted_partitions(context, key), name_in(context, key)
         if not outputs:
             return None
-        declared = next((each.columns for each in self.form.outputs if each.asset == name), None) or ()
+        declared = next((output.columns for output in self.form.outputs if output.asset == name), None) or ()
         place = self.data_place(context, key)
         return Held(
             self.answer, max(outputs, key=withholds), declared, None if isinstance(place, Table) else place
@@ -249,12 +253,16 @@ class GovernedStep(Course):
             raise StepRefused(str(exc), [cause], self.answer) from exc
 
     def passed_on(self, result: object) -> object:
-        """The part of a result that Dagster may see: only the metadata of outputs, if data are withheld or sealed."""
-        self._held_more = self.withholds or self._holds_more(result)
-        if not (self._held_more or self.has_sealed):
+        """The part of a result that Dagster may see.
+
+        If data are withheld or sealed, metadata could show them, and are removed. Outputs keep their metadata for
+        the IO manager; `ProjectStores.for_log` removes these.
+        """
+        self._has_seen_withheld = self.withholds or self._has_unlisted_columns(result)
+        if not (self._has_seen_withheld or self.has_sealed):
             return result
-        result, taken = without_metadata(result)
-        self.metadata_withheld += taken
+        result, removed = without_metadata(result)
+        self.metadata_withheld += removed
         return result
 
     def output_metadata(self, output: PermittedOutput) -> Metadata:
@@ -277,20 +285,20 @@ class GovernedStep(Course):
             metadata[WAYS] = dg.MetadataValue.json(
                 [
                     {
-                        "way": each.way,
-                        "outcome": each.outcome,
-                        "chosen": each.chosen,
-                        "causes": [cause.code for cause in each.causes],
+                        "way": way.way,
+                        "outcome": way.outcome,
+                        "chosen": way.chosen,
+                        "causes": [cause.code for cause in way.causes],
                     }
-                    for each in self.answer.ways
+                    for way in self.answer.ways
                 ]
             )
         if output.obligations:
             metadata[OBLIGATIONS] = dg.MetadataValue.json(term_values(output.obligations))
         if self.metadata_withheld:
             metadata[METADATA_WITHHELD] = dg.MetadataValue.int(self.metadata_withheld)
-        read = self._made_from.get(output.asset.partition("/")[2])
-        not_verified = self.not_verified if read is None else self.not_verified.intersection(read)
+        inputs = self._inputs_by_output.get(output.asset.partition("/")[2])
+        not_verified = self.not_verified if inputs is None else self.not_verified.intersection(inputs)
         if not_verified:
             metadata[INPUTS_NOT_BOUND] = dg.MetadataValue.json(sorted(not_verified))
         if self.reads:
@@ -309,25 +317,27 @@ class GovernedStep(Course):
 
     def outputs_of(self, context: StepExecutionContext) -> Iterable[tuple[str, dg.AssetKey]]:
         """The outputs of this op that belong to the step's intent: output name and key."""
-        if self._keys is None:
-            keys = {each.name: each.properties.asset_key for each in context.step.step_outputs}
-            self._keys = {
-                name: key for name, key in keys.items() if key and name_in(context, key) in self._made_from
+        if self._output_keys is None:
+            keys = {output.name: output.properties.asset_key for output in context.step.step_outputs}
+            self._output_keys = {
+                name: key
+                for name, key in keys.items()
+                if key and name_in(context, key) in self._inputs_by_output
             }
-        return self._keys.items()
+        return self._output_keys.items()
 
-    def _holds_more(self, result: object) -> bool:
-        """Whether a result is a table with columns that a permit for the declared ones does not cover."""
+    def _has_unlisted_columns(self, result: object) -> bool:
+        """Whether the permit lists columns, and a result is a table with further columns."""
         declared = {column for output in self.answer.outputs for column in output.columns}
-        given: Any = result
-        value = given.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else given
+        untyped: Any = result
+        value = untyped.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else untyped
         if not declared or isinstance(value, Query):
             return False
         from comity.steps.tables.seen_tables import columns_in
 
         return not declared.issuperset(columns_in(value) or ())
 
-    def _check_types(self, context: StepExecutionContext) -> None:
+    def _require_no_reporting_types(self, context: StepExecutionContext) -> None:
         """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed."""
         why = "may be written only in part" if self.withholds else "is sealed"
         for output in context.op_def.output_defs:
@@ -341,92 +351,118 @@ class GovernedStep(Course):
                 )
 
     def _begin_outputs(self, context: StepExecutionContext) -> None:
-        """Have the node record the start of everything that this op may make."""
-        begins: list[PermittedOutput] = []
-        own = list(self.outputs_of(context))
-        self.dbt = dbt_models(context, [key for _, key in own], self.tables)
-        in_engines = self._in_engines(context) if self.dbt is None else set[dg.AssetKey]()
-        require_tables(context, [each for each in own if each[1] not in in_engines], self.answer)
+        """Check that this op's outputs can be held to their permit, and have the node record their start."""
+        op_outputs = list(self.outputs_of(context))
+        keys = [key for _, key in op_outputs]
+        self.dbt = dbt_models(context, keys, self.tables)
+        in_engines = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
+        outside_engines = [(name, key) for name, key in op_outputs if key not in in_engines]
+        require_tables(context, outside_engines, self.answer)
         if self.dbt is not None:
-            begins = self._permitted_models(context, [key for _, key in own])
-            self.dbt.plan(begins, self.form.sources if self.answer.holds_sources else None)
+            starting = self._permitted_models(context, keys)
+            self.dbt.plan(starting, self.form.sources if self.answer.holds_sources else None)
         else:
-            if self.answer.apart and self.unbound.previews == "refuse":
-                for name, writer in written_in_place(context):
-                    self.require_apart(name, writer)
-            require_enforceable(context, lambda key: None if key in in_engines else self.held(context, key))
-        for output_name, key in own if self.dbt is None else ():
+            starting = self._prepare_stores(context, in_engines)
+        if not op_outputs:
+            starting = self._prepare_inner_op(context)
+        elif not starting:
+            # Nothing may start. This raises the refusal of the first partition, if the permit does not allow it.
+            self.permitted(name_in(context, keys[0]), partitions_of(context, keys[0])[0])
+        if self.answer.sealed:
+            elsewhere = self._perhaps_in_declared_place(context)
+            self.sealable = {asset for asset in self.sealable if asset.partition("/")[2] not in elsewhere}
+        if self.tables.is_trial:
+            # Under a local node, a folder of the node takes the place of every store.
+            self.copied_from |= {output.asset for output in starting}
+        # The ops of a graph are steps with one intent, and may run in separate processes.
+        goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
+        has_read = any(self.verifies(step_input.asset) for step_input in self.form.inputs)
+        self.start(starting, has_read=has_read, goes_on=goes_on)
+        if not op_outputs and self.has_sealed:
+            # Fetch the key now: the permit may end before the op does.
+            self.own_key()
+        # Old rows are compared with keys and lists, which the node gives at the start.
+        in_stores = outside_engines if self.dbt is None else []
+        self.lakes = {
+            key: lake_outputs(self, context, name, self.under_permit(context, key)) for name, key in in_stores
+        }
+
+    def _prepare_stores(
+        self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
+    ) -> list[PermittedOutput]:
+        """Check that each output's store can keep to the permit, in a step without dbt. Returns the partitions."""
+        if self.answer.apart and self.unbound.previews == "refuse":
+            for name, writer in written_in_place(context):
+                self.require_apart(name, writer)
+        require_enforceable(
+            context, lambda key: None if key in in_engines else self.under_permit(context, key)
+        )
+        starting: list[PermittedOutput] = []
+        for output_name, key in self.outputs_of(context):
             manager = manager_of(context, output_name)
             if key in in_engines:
-                outputs = [
-                    self.permitted(name_in(context, key), each) for each in partitions_of(context, key)
-                ]
+                partitions = partitions_of(context, key)
+                outputs = [self.permitted(name_in(context, key), partition) for partition in partitions]
             elif isinstance(manager, BindsContent):
-                outputs = self._permitted_of(context, key)
+                outputs = self._permitted_partitions(context, key)
                 manager.prepare_step(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
                 place = place_of_output(context, output_name, manager)
                 self.note_place(context, key, place, writer_of(context, output_name))
-            begins += outputs
-        if not own:
-            # An op within a graph: its results become a part of what the graph makes.
-            begins = [each for each in self.answer.outputs if each.mode in PERMITTED]
-            names = {
-                asset_spelled(name_in(context, key))
-                for key in copied_from(context.job_def, context.assets_def)
-            }
-            in_files = {each.asset for each in begins if each.asset.partition("/")[2] in names}
-            self.copied_from |= in_files
-            self.sealable |= in_files
-        elif not begins:
-            _, key = own[0]
-            self.permitted(name_in(context, key), partitions_of(context, key)[0])
-        if self.answer.sealed:
-            elsewhere = self._perhaps_elsewhere(context)
-            self.sealable = {each for each in self.sealable if each.partition("/")[2] not in elsewhere}
-        # Under a local node, a folder of the node takes the place of every store.
-        self.copied_from |= {each.asset for each in begins if self.tables.is_trial}
-        # The ops of a graph are steps with one intent, and may run in separate processes.
-        goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
-        has_read = any(self.verifies(each.asset) for each in self.form.inputs)
-        self.start(begins, has_read=has_read, goes_on=goes_on)
-        if not own and self.has_sealed:
-            # The permit may end before the op does.
-            self.own_key()
-        # Old rows are compared with keys and lists, which the node gives at the start.
-        kept = [each for each in own if self.dbt is None and each[1] not in in_engines]
-        self.lakes = {key: lake_outputs(self, context, name, self.held(context, key)) for name, key in kept}
+            starting += outputs
+        return starting
 
-    def _perhaps_elsewhere(self, context: StepExecutionContext) -> set[str]:
+    def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
+        """Return all permitted outputs of the graph around this op, and note those that can be copied and sealed.
+
+        The op makes no asset by itself, but its results become a part of what the graph makes.
+        """
+        starting = [output for output in self.answer.outputs if output.mode in PERMITTED]
+        names = {
+            asset_spelled(name_in(context, key)) for key in copied_from(context.job_def, context.assets_def)
+        }
+        in_files = {output.asset for output in starting if output.asset.partition("/")[2] in names}
+        self.copied_from |= in_files
+        self.sealable |= in_files
+        return starting
+
+    def _perhaps_in_declared_place(self, context: StepExecutionContext) -> set[str]:
         """The outputs that declare a place, and whose functions may write there or return a query."""
         return {
-            asset_spelled(name_in(context, each.key))
-            for each in origins_of(context)
-            if each.kind() in (object, NoneType) and self.data_place(context, each.key) is not None
+            asset_spelled(name_in(context, origin.key))
+            for origin in origins_of(context)
+            if origin.kind() in (object, NoneType) and self.data_place(context, origin.key) is not None
         }
 
-    def _in_engines(self, context: StepExecutionContext) -> set[dg.AssetKey]:
+    def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
         """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.
 
         Raises:
             WriteRefused: one of them cannot be held to its permit, or would replace production's table.
         """
-        made = self.tables.made(context)
-        for key, making in made.items():
-            if (held := self.held(context, key)) is not None:
-                if making != "unknown" or self.answer.apart:
-                    self.require_own_table(context, key)
-                if making != "unknown":
-                    self.tables.before_work(context, key, held, has_query=making == "query")
-                    continue
+        makings = self.tables.makings(context)
+        for key, making in makings.items():
+            under_permit = self.under_permit(context, key)
+            if under_permit is None:
+                continue
+            stays_in_engine = making != "unknown"
+            if stays_in_engine or self.answer.apart:
+                self.require_own_table(context, key)
+            if stays_in_engine:
+                self.tables.before_work(context, key, under_permit, has_query=making == "query")
+            else:
                 # The function may return a data frame, so this look refuses nothing. It finds the old rows.
                 with suppress(StepError):
-                    self.tables.before_work(context, key, held, has_query=False)
-        return {key for key, making in made.items() if making != "unknown"}
+                    self.tables.before_work(context, key, under_permit, has_query=False)
+        return {key for key, making in makings.items() if making != "unknown"}
 
     def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
-        """Raises: WriteRefused: an output in an engine has to be kept apart, and its table is production's."""
+        """Check that an output in an engine may be written to its table.
+
+        Raises:
+            WriteRefused: the output has to be kept apart, and its table is production's.
+        """
         self.require_in_place(name_in(context, key), "its engine")
         if self.answer.apart:
             self.note_place(context, key, self.tables.place(context, key), "its engine")
@@ -454,21 +490,21 @@ class GovernedStep(Course):
         permitted: list[PermittedOutput] = []
         left_out: list[str] = []
         for key in keys:
-            found = self._permitted_of(context, key)
-            if len(found) == len(partitions_of(context, key)):
+            partitions = self._permitted_partitions(context, key)
+            if len(partitions) == len(partitions_of(context, key)):
                 self.require_in_place(name_in(context, key), "dbt")
-                permitted += found
+                permitted += partitions
             else:
                 left_out.append(name_in(context, key))
         say_left_out(context.log, self.answer, left_out)
         return permitted
 
-    def _permitted_of(self, context: StepExecutionContext, key: dg.AssetKey) -> list[PermittedOutput]:
+    def _permitted_partitions(self, context: StepExecutionContext, key: dg.AssetKey) -> list[PermittedOutput]:
         """The permitted partitions of an asset. If the function writes others, they are refused."""
-        found = (self.listed(name_in(context, key), partition) for partition in partitions_of(context, key))
-        return [each for each in found if each is not None and each.mode in PERMITTED]
+        listed = (self.listed(name_in(context, key), partition) for partition in partitions_of(context, key))
+        return [output for output in listed if output is not None and output.mode in PERMITTED]
 
-    def _look_at_inputs(self, context: StepExecutionContext) -> None:
+    def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
         """Verify the governed inputs that Dagster does not load, if their data can be found.
 
         Raises:
@@ -476,21 +512,24 @@ class GovernedStep(Course):
                 allow that.
         """
         read = {asset for asset, _ in self.reads}
-        asked = {each.asset for each in self.form.inputs}
-        named = {
-            name: key for key in named_inputs(context) if (name := name_in(context, key)) in asked - read
-        }
-        places = {name: self.data_place(context, key) for name, key in named.items() if self.verifies(name)}
+        unread = {step_input.asset for step_input in self.form.inputs} - read
+        keys = {name_in(context, key): key for key in named_inputs(context)}
+        to_verify = (name for name in keys if name in unread and self.verifies(name))
+        places = {name: self.data_place(context, keys[name]) for name in to_verify}
         for name, place in places.items():
-            partitions = sorted(each.partition for each in self.form.inputs if each.asset == name)
-            if isinstance(place, Table) and self.unbound.reads != "allow":
-                EngineInput(self, self.tables, context, named[name]).verify(partitions)
-            elif place is not None and self.unbound.reads != "allow":
-                try:
-                    for partition in partitions:
-                        self.read(KeptInput(name, partial(declared_content, place)), partition)
-                except FileNotFoundError as exc:
-                    raise missing(f"{name} is not in its declared place: {exc}", name) from exc
+            if place is None or self.unbound.reads == "allow":
+                continue
+            partitions = sorted(
+                step_input.partition for step_input in self.form.inputs if step_input.asset == name
+            )
+            if isinstance(place, Table):
+                EngineInput(self, self.tables, context, keys[name]).verify(partitions)
+                continue
+            try:
+                for partition in partitions:
+                    self.read(KeptInput(name, partial(declared_content, place)), partition)
+            except FileNotFoundError as exc:
+                raise missing(f"{name} is not in its declared place: {exc}", name) from exc
         self.not_verified = frozenset(places) - {asset for asset, _ in self.reads}
         if self.not_verified and self.unbound.reads == "refuse":
             names = sorted(self.not_verified)

@@ -26,26 +26,31 @@ if TYPE_CHECKING:
 
 
 def lake_outputs(
-    course: Course, context: StepExecutionContext, output_name: str, held: Held | None
+    course: Course, context: StepExecutionContext, output_name: str, under_permit: Held | None
 ) -> dict[str, LakeOutput]:
     """The partitions of an output whose work has begun, if its IO manager keeps it in a lake table.
 
     Raises:
         WriteRefused: the table cannot take rows under the permit, or its old rows break the permit.
     """
-    if held is None or not lake_kind(manager := manager_of(context, output_name)):
+    if under_permit is None:
+        return {}
+    manager = manager_of(context, output_name)
+    if not lake_kind(manager):
         return {}
     from comity.steps.lakes.writing import LakeOutput
 
-    storing, found = storing_context(context, output_name, None), dict[str, LakeOutput]()
-    with refusing(WriteRefused, f"the step of {held.permitted.asset} does not begin", course.answer):
+    storing, outputs = storing_context(context, output_name, None), dict[str, LakeOutput]()
+    with refusing(WriteRefused, f"the step of {under_permit.permitted.asset} does not begin", course.answer):
         for partition in partitions_in(storing):
-            one = replace(held, permitted=course.permitted(held.permitted.asset, partition))
-            found[partition] = LakeOutput(
-                course, one, partial(lake_of, manager, storing, partition), found.values()
+            of_partition = replace(
+                under_permit, permitted=course.permitted(under_permit.permitted.asset, partition)
             )
-            found[partition].require_room(mode_of(manager, storing))
-    return found
+            outputs[partition] = LakeOutput(
+                course, of_partition, partial(lake_of, manager, storing, partition), outputs.values()
+            )
+            outputs[partition].require_room(mode_of(manager, storing))
+    return outputs
 
 
 class LakeInput:
@@ -53,7 +58,7 @@ class LakeInput:
 
     def __init__(self, course: Course, name: str, manager: Any, context: dg.InputContext) -> None:
         self._course, self._name, self._manager, self._context = course, name, manager, context
-        self._seen: dict[str, Lake] = {}
+        self._hashed: dict[str, Lake] = {}
 
     def content(self, partition: str) -> Measured | None:
         """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
@@ -67,19 +72,19 @@ class LakeInput:
         with refusing(ReadRefused, f"{self._name} is not verified", self._course.answer), readable():
             if (lake := lake_of(self._manager, self._context, partition)) is None:
                 return None
-            self._seen[partition] = lake
+            self._hashed[partition] = lake
             return lake.content()
 
     def loaded(self) -> object:
         """The value that the IO manager loads. Raises: ReadRefused: the table has changed since it was verified."""
         value = self._manager.load_input(self._context)
-        if self._seen and is_database(self._manager):
+        if self._hashed and is_database(self._manager):
             from comity.steps.tables.arrow import is_query, is_reader
 
             # As with other databases, the step gets the rows that were verified.
             if is_query(value) or is_reader(value):
                 value = value.collect().lazy() if is_query(value) else value.read_all().to_reader()
-        for partition, lake in self._seen.items():
+        for partition, lake in self._hashed.items():
             if not lake.is_same(lake_of(self._manager, self._context, partition)):
                 text = f"{lake.name} has changed while {self._name} was loaded. Run the step again"
                 raise ReadRefused(text, [TermForm("content_changed", message=text)], self._course.answer)
@@ -112,5 +117,5 @@ class InLake:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
         from comity.steps.lakes.writing import LakeOutput
 
-        held = Held(course.answer, course.permitted(asset, partition), (), None)
-        return LakeOutput(course, held, lambda: self.lake).adopted(self.lake, self.content)
+        under_permit = Held(course.answer, course.permitted(asset, partition), (), None)
+        return LakeOutput(course, under_permit, lambda: self.lake).adopted(self.lake, self.content)

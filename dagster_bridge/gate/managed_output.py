@@ -60,30 +60,34 @@ class ManagedOutput(SavedOutput):
         output: dg.Output[Any],
     ) -> None:
         super().__init__(step, slots_of(context, key), output.value)
-        self._step, self._context, self._key, self._manager, self._output = (
-            step,
-            context,
-            key,
-            manager,
-            output,
-        )
+        self._step, self._context, self._key = step, context, key
+        self._manager, self._output = manager, output
 
     def apply(self) -> None:
+        """Restrict the value to its permit, and find its subjects, if an IO manager is to get it."""
         step, context, key = self._step, self._context, self._key
-        self.held = cast("Held", step.held(context, key))
+        self.held = cast("Held", step.under_permit(context, key))
         if self._manager is None:
             return
         lakes, table = list(step.lakes.get(key, {}).values()), step.tables.table(context, key)
-        value, given = value_to_store(context, self._manager, self._output, self.permitted, self.held, lakes)
-        self.given = replace(given, hashes=table is None or table.digest or not self.held.permitted.unbound)
-        self.value, self.subjects = subjects_of(context, key, value, keeps_class=given.restricted is not None)
+        value, handed_over = value_to_store(
+            context, self._manager, self._output, self.permitted, self.held, lakes
+        )
+        self.given = replace(
+            handed_over, hashes=table is None or table.digest or not self.held.permitted.unbound
+        )
+        self.value, self.subjects = subjects_of(
+            context, key, value, keeps_class=handed_over.restricted is not None
+        )
 
     def content(self, held: Held) -> Measured:
-        """It is `UNBOUND` if the data cannot be found or hashed, which the run's log says."""
-        if self.given is not None and (lakes := self._step.lakes.get(self._key)):
-            return lakes[held.permitted.partition].stored(self.given)
+        """The content of a stored partition; `UNBOUND`, with a warning, if it cannot be found or hashed."""
+        if self.given is not None:
+            lakes = self._step.lakes.get(self._key)
+            if lakes:
+                return lakes[held.permitted.partition].stored(self.given)
         try:
-            return self._kept_or_placed(held)
+            return self._checked_content(held)
         except UnwritableError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -96,18 +100,23 @@ class ManagedOutput(SavedOutput):
             self.storing.log.warning(text, name_in(self._context, self._key), why)
             return UNBOUND
 
-    def _kept_or_placed(self, held: Held) -> Measured:
+    def _checked_content(self, under_permit: Held) -> Measured:
         """The content as the IO manager keeps it, or else in the declared place. Both have to keep to the permit."""
-        place, given, kind = held.place, self.given, type(self.value)
-        if given is None and (place is None or not held.permitted.columns):
-            return declared_content(place, held.permitted.partition)[0] if place is not None else UNBOUND
-        if place is not None and (given is None or held.must_see):
-            from comity.steps.project_stores.stored_table import placed_content, require_placed
+        place, handed_over, kind = under_permit.place, self.given, type(self.value)
+        if handed_over is None:
+            # No IO manager got a value, so only the declared place can show the data.
+            if place is None:
+                return UNBOUND
+            if not under_permit.permitted.columns:
+                return declared_content(place, under_permit.permitted.partition)[0]
+            from comity.steps.project_stores.stored_table import placed_content
 
-            if given is None:
-                return placed_content(place, held, Given(), must_see=held.must_see)
-            require_placed(held, given, must_see=held.needs_place(kind))
-        content = stored_content(self._manager, self.storing, self.value, held, given or Given())
+            return placed_content(place, under_permit, Given(), must_see=under_permit.must_see)
+        if place is not None and under_permit.must_see:
+            from comity.steps.project_stores.stored_table import require_placed
+
+            require_placed(under_permit, handed_over, must_see=under_permit.needs_place(kind))
+        content = stored_content(self._manager, self.storing, self.value, under_permit, handed_over)
         if content is UNBOUND:
             raise UnhashableError(
                 f"{with_article(kind.__name__)} only leads to its data, or has no lasting form"
@@ -115,6 +124,7 @@ class ManagedOutput(SavedOutput):
         return content
 
     def may_add(self) -> bool:
+        """Whether the store may keep rows of earlier runs beside the new rows. False for a step without inputs."""
         if not self._step.form.inputs:
             return False
         if self.given is None or (self.held.place is not None and not self.given.is_counted):

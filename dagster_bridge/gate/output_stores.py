@@ -100,9 +100,12 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer
     Raises:
         WriteRefused: an IO manager of the project would get such a value.
     """
-    for output in context.step.step_outputs if answer.sealed or answer.sealed_inputs else ():
-        is_value = not (output.properties.asset_key or output.properties.asset_check_key)
-        manager = manager_of(context, output.name) if is_value else None
+    if not answer.sealed and not answer.sealed_inputs:
+        return
+    for output in context.step.step_outputs:
+        if output.properties.asset_key or output.properties.asset_check_key:
+            continue
+        manager = manager_of(context, output.name)
         if manager is not None and not isinstance(manager, BindsContent | dg.InMemoryIOManager):
             text = (
                 f"step {context.step.key} has sealed data, and {writer_of(context, output.name)} would store its value"

@@ -21,7 +21,7 @@ from comity.node.client.local_node import REALM, LocalNode, answers
 from comity.steps.course.errors import StepRefused
 
 _RESULT: Final = "MaterializeResult"
-_SAID: Final = frozenset(
+_REPORTS: Final = frozenset(
     {_RESULT, "AssetCheckResult", "AssetObservation", "ExpectationResult", "ObserveResult"}
 )
 """Results by which a function reports something. Only the first of them can have a value."""
@@ -52,43 +52,47 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
 def _stores_by_itself(function: object) -> bool:
     """Whether the source of a function shows that it returns no value, so that it stores its data by itself."""
     try:
-        (top,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
     except (OSError, TypeError, ValueError, SyntaxError):
         return False
-    if not isinstance(top, (ast.FunctionDef, ast.AsyncFunctionDef)):
+    if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
         return False
-    given: list[ast.expr | None] = []
-    pending: list[ast.AST] = list(top.body)
+    results: list[ast.expr | None] = []
+    pending: list[ast.AST] = list(definition.body)
     while pending:
         node = pending.pop()
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)):
             continue
-        if isinstance(node, ast.YieldFrom) or (_called(node) == _RESULT and _has_value(node)):
+        if isinstance(node, ast.YieldFrom) or (_called_name(node) == _RESULT and _may_pass_value(node)):
             return False
         if isinstance(node, (ast.Return, ast.Yield)):
-            given.append(node.value)
+            results.append(node.value)
         pending.extend(ast.iter_child_nodes(node))
-    reports = _named(top.returns) == _RESULT
-    return all(
-        each is None
-        or (isinstance(each, ast.Constant) and each.value is None)
-        or _called(each) in _SAID
-        or reports
-        for each in given
-    )
+    is_annotated_as_report = _last_name(definition.returns) == _RESULT
+    return is_annotated_as_report or all(map(_is_none_or_report, results))
 
 
-def _called(node: ast.AST) -> str:
-    return _named(node.func) if isinstance(node, ast.Call) else ""
+def _is_none_or_report(result: ast.expr | None) -> bool:
+    if result is None:
+        return True
+    if isinstance(result, ast.Constant):
+        return result.value is None
+    return _called_name(result) in _REPORTS
 
 
-def _has_value(call: Any) -> bool:
-    return any(each.arg in (None, "value") for each in call.keywords)
+def _called_name(node: ast.AST) -> str:
+    return _last_name(node.func) if isinstance(node, ast.Call) else ""
 
 
-def _named(node: ast.expr | None) -> str:
+def _may_pass_value(call: Any) -> bool:
+    return any(keyword.arg in (None, "value") for keyword in call.keywords)
+
+
+def _last_name(node: ast.expr | None) -> str:
     """The last part of a name such as `dg.MaterializeResult`."""
-    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def begin_locally(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
@@ -100,8 +104,8 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
     """
     if not answers(node.home):
         context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
-    if said := node.said_of_reviews():
-        context.log.warning("Comity: %s", said)
+    if review_warning := node.said_of_reviews():
+        context.log.warning("Comity: %s", review_warning)
     if not node.ruled or writes == "allow":
         return
     writer = _writer_elsewhere(context, node)
@@ -115,17 +119,19 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
 
 def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
     """The part of a step that may write where production does, in words; empty if there is none."""
-    made = [each for each in context.step.step_outputs if each.properties.asset_check_key is None]
-    checks = bool(context.step.step_outputs) and not made
-    observes = context.assets_def is not None and not context.assets_def.is_materializable
-    if checks or observes:
+    outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
+    only_checks = bool(context.step.step_outputs) and not outputs
+    only_observes = context.assets_def is not None and not context.assets_def.is_materializable
+    if only_checks or only_observes:
         return ""
     # `dg.materialize` takes other IO managers than the definitions have. Its default keeps values in the instance.
-    apart = {"", str(node.data), context.instance.storage_directory()}
-    for output in made:
+    folders_apart = {"", str(node.data), context.instance.storage_directory()}
+    for output in outputs:
         manager = manager_of(context, output.name)
-        is_apart = output.properties.asset_key is None or folder_of_values(manager) in apart
+        is_apart = output.properties.asset_key is None or folder_of_values(manager) in folders_apart
         if manager is not None and not (keeps_by_run(manager) and is_apart):
             return f"its IO manager ({type(manager).__name__})"
     by_itself = _stores_by_itself(function_of(context.op_def))
-    return "its function" if by_itself or any(manager_of(context, each.name) is None for each in made) else ""
+    if by_itself or any(manager_of(context, output.name) is None for output in outputs):
+        return "its function"
+    return ""

@@ -69,19 +69,25 @@ class ProjectStores:
     def __init__(self) -> None:
         self._opened: dict[tuple[str, str], ExitStack] = {}
         """The databases that stay open while an output is stored, by run and step."""
-        self._given: dict[tuple[str, str], ManagedOutput] = {}
+        self._being_stored: dict[tuple[str, str], ManagedOutput] = {}
         """The values that an IO manager has got and not yet stored, by run and step."""
 
     def left(self, context: StepExecutionContext) -> None:
-        """Close the database that a step has kept open."""
+        """Close the database that a step has kept open.
+
+        If an IO manager has failed to store a restricted table, warn that the withheld columns may be the reason.
+        """
         self._opened.pop((context.run_id, context.step.key), ExitStack()).close()
-        output = self._given.pop((context.run_id, context.step.key), None)
-        if output and (given := output.given) and given.restricted and given.restricted.columns_withheld:
+        output = self._being_stored.pop((context.run_id, context.step.key), None)
+        if output is None or output.given is None:
+            return
+        restricted = output.given.restricted
+        if restricted and restricted.columns_withheld:
             context.log.warning(
                 "Comity: the IO manager of %s got the table without %s: %s. If its store needs these columns, change"
                 " the table in the store.",
                 output.held.permitted.asset,
-                ", ".join(given.restricted.columns_withheld),
+                ", ".join(restricted.columns_withheld),
                 output.held.rules(),
             )
 
@@ -96,15 +102,20 @@ class ProjectStores:
         key = input_key(context.step_context, context.name)
         if step is None or key is None:
             return manager.load_input(context)
-        name, value = name_in(context.step_context, key), self._verified(step, manager, context, key)
+        name, value = name_in(context.step_context, key), self._load_verified(step, manager, context, key)
         if dict(step.outputs_of(context.step_context)):
             with refusing(ReadRefused, f"{name} is not read", step.answer):
                 step.note_loaded(name, value, context.name)
         return value
 
-    def _verified(
+    def _load_verified(
         self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey
     ) -> object:
+        """Load an input, and compare each partition with its record if the step has to verify it.
+
+        A table in an engine is hashed there. Comity's IO managers verify their own tables. Any other input is hashed
+        as its IO manager keeps it: as a lake table, a file or the loaded value.
+        """
         name = name_in(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.verifies(name)
         in_engine = EngineInput(step, step.tables, context.step_context, key)
@@ -118,35 +129,41 @@ class ProjectStores:
         if not verifies:
             return manager.load_input(context)
 
-        empty, hashed, lake = set[str](), set[str](), LakeInput(step, name, manager, context)
+        empty_partitions, media_types = set[str](), set[str]()
+        lake = LakeInput(step, name, manager, context)
 
         def content(partition: str) -> tuple[Measured, object]:
-            files, one = lake.content(partition), of_partition(context, partition)
+            lake_content, loading = lake.content(partition), of_partition(context, partition)
             with refusing(ReadRefused, f"{name} is not verified", step.answer):
                 has_digest = partial(step.recorded_as, name, partition)
-                found, value = (files, UNREAD) if files else kept_by(manager, one, has_digest)
-            hashed.add(found.media_type)
-            if partition and found.bound_by == "table" and not found.rows:
-                empty.add(partition)
-            return found, value
+                measured, value = (
+                    (lake_content, UNREAD) if lake_content else kept_by(manager, loading, has_digest)
+                )
+            media_types.add(measured.media_type)
+            if partition and measured.bound_by == "table" and not measured.rows:
+                empty_partitions.add(partition)
+            return measured, value
 
-        kept = KeptInput(name, content)
+        kept_input = KeptInput(name, content)
         is_in_files = files_of(manager, context) is not None
         values: list[object] = []
         for partition in partitions_in(context):
             try:
-                values.append(step.read(kept, partition).content)
+                values.append(step.read(kept_input, partition).content)
             except FileNotFoundError:
                 # The IO manager says what it does about a missing file: some inputs may lack partitions.
                 if not is_in_files:
                     raise
             except ReadRefused as exc:
                 # Only now the node is asked how the version was hashed, which costs a request.
-                is_other = exc.codes == ["content_changed"] and not any(map(is_in_engine, hashed))
-                if is_other and in_engine.verify_for(manager, context):
+                may_have_engine_digest = exc.codes == ["content_changed"] and not any(
+                    map(is_in_engine, media_types)
+                )
+                if may_have_engine_digest and in_engine.verify_for(manager, context):
                     return in_engine.load(manager, context)
                 # A database has no rows of a partition that was never made.
-                if partition not in empty or exc.codes != ["lineage_missing"]:
+                was_never_made = partition in empty_partitions and exc.codes == ["lineage_missing"]
+                if not was_never_made:
                     raise
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
@@ -158,16 +175,20 @@ class ProjectStores:
         step = cast("Gate", gate).step(context)
         with as_storing(context, output.output_name), as_failures():
             output = cast("Gate", gate).looked_at(context, output)
-        if step is None or not step.has_permit or not (step.withholds or step.has_sealed):
+        if step is None or not step.has_permit:
             return output
-        bare, taken = bare_output(output)
-        step.metadata_withheld += taken + sum(not key.startswith(RESERVED) for key in drop_attached(context))
+        if not step.withholds and not step.has_sealed:
+            return output
+        bare, removed = bare_output(output)
+        step.metadata_withheld += removed + sum(
+            not key.startswith(RESERVED) for key in drop_attached(context)
+        )
         return bare
 
     def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
         """Whether an output is a query, whose table `stored` writes."""
-        named = context.step.step_output_named(output.output_name)
-        return isinstance(output.value, Query) and named.properties.asset_key is not None
+        step_output = context.step.step_output_named(output.output_name)
+        return isinstance(output.value, Query) and step_output.properties.asset_key is not None
 
     @as_failures()
     def before_storing(
@@ -178,40 +199,42 @@ class ProjectStores:
         Raises:
             WriteRefused: the value cannot be brought within its permit, or does not fit into the table that exists.
         """
-        step, key = _judged(gate, context, output)
+        step, key = _step_and_asset(gate, context, output)
         if step is None or key is None:
             say_not_indexed(context, output.output_name)
             return output
         if engine_outputs.is_in_engine(step, context, key, output.value):
             return output
-        manager, held = _keeper(context, key, output), step.held(context, key)
-        if step.dbt is None and held is not None:
+        manager, under_permit = _storing_manager(context, key, output), step.under_permit(context, key)
+        if step.dbt is None and under_permit is not None:
             kind: type[object] = NoneType if manager is None else output.value.__class__
-            if not isinstance(manager, BindsContent) and (text := held.obstacle(kind)):
-                raise refused_late(held, text, output.value)
+            if not isinstance(manager, BindsContent):
+                _require_no_obstacle(under_permit, kind, output.value)
         if manager is None:
             require_no_subjects(context, key, step.answer)
             if step.dbt is None:
                 step.require_storable(context, output.output_name, key, has_value=False)
             return output
         if isinstance(manager, BindsContent):
-            if held is not None and held.must_see:
-                _require_placed_beside(held, output.value)
-                step.tables.beside_value(context, key, held)
+            if under_permit is not None and under_permit.must_see:
+                _require_placed_beside(under_permit, output.value)
+                step.tables.beside_value(context, key, under_permit)
             return output
 
-        name, at = name_in(context, key), (context.run_id, context.step.key)
+        name, run_and_step = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
         step.require_storable(context, output.output_name, key, has_value=True)
-        held, managed = cast("Held", held), ManagedOutput(step, context, key, manager, output)
+        under_permit, managed = cast("Held", under_permit), ManagedOutput(step, context, key, manager, output)
         try:
             step.require_same_code()
             step.checks.require_none_bars(name)
-            self._opened[at] = keep_open(manager, context, output)
+            self._opened[run_and_step] = keep_open(manager, context, output)
             managed.hand_over()
         except UnwritableError as exc:
             if exc.cause.code == NOT_ENFORCEABLE:
-                raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
+                raise refused_late(
+                    under_permit, f"{name} is not written: {exc}", output.value, exc.cause
+                ) from exc
             text = f"{name} is not written: {exc}; the previous version stays"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
         except EngineFailedError as exc:
@@ -219,14 +242,17 @@ class ProjectStores:
                 WriteRefused, f"{name} is not written, and the previous version stays", exc
             ) from exc
         replace_at_once(manager)
-        self._given[at] = managed
+        self._being_stored[run_and_step] = managed
         return with_value(output, managed.value)
 
     def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
-        """Spark computes a frame only while its IO manager writes it."""
-        managed = self._given.get((context.run_id, context.step.key))
-        given = managed.given if managed is not None else None
-        if given is None or given.restricted is None or not is_batch_frame(output.value):
+        """A context that keeps values out of errors while a restricted frame of Spark is stored; otherwise None.
+
+        Spark computes a frame only while its IO manager writes it.
+        """
+        managed = self._being_stored.get((context.run_id, context.step.key))
+        handed_over = managed.given if managed is not None else None
+        if handed_over is None or handed_over.restricted is None or not is_batch_frame(output.value):
             return None
         from comity.steps.project_stores.spark_frames import without_values
 
@@ -240,7 +266,7 @@ class ProjectStores:
             GovernanceFailure: the node does not record it.
         """
         step_context = context.step_context
-        step, key = _judged(gate, step_context, output)
+        step, key = _step_and_asset(gate, step_context, output)
         if step is None or key is None:
             if self.keeps(step_context, output):
                 with as_storing(step_context, output.output_name), as_failures():
@@ -250,7 +276,7 @@ class ProjectStores:
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():
                 versions = engine_outputs.TableOutput(step, step_context, key, output).write()
-                say_of_partitions(step_context, key, _told(step, context, versions))
+                say_of_partitions(step_context, key, _report_versions(step, context, versions))
         else:
             self._record_kept(step, context, key, output)
 
@@ -259,60 +285,72 @@ class ProjectStores:
     ) -> None:
         """Record what an IO manager, dbt or the function has stored."""
         step_context = context.step_context
-        manager = _keeper(step_context, key, output)
+        manager = _storing_manager(step_context, key, output)
         if isinstance(manager, BindsContent):
             return
-        name, held = name_in(step_context, key), cast("Held", step.held(step_context, key))
-        managed = self._given.pop((step_context.run_id, step_context.step.key), None)
-        kept = managed or _stored_by_work(step, step_context, key, output)
-        if isinstance(kept, ManagedOutput):
-            kept.storing = context
+        name, under_permit = name_in(step_context, key), cast("Held", step.under_permit(step_context, key))
+        managed = self._being_stored.pop((step_context.run_id, step_context.step.key), None)
+        kept_output = managed or _hand_over_stored(step, step_context, key, output)
+        if isinstance(kept_output, ManagedOutput):
+            kept_output.storing = context
         try:
-            kept.check()
+            kept_output.check()
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
-            if manager is None or held.place is not None:
-                raise refused_late(held, text, cause=exc.cause) from exc
+            if manager is None or under_permit.place is not None:
+                raise refused_late(under_permit, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
         if managed is not None:
-            step.tables.beside_value(step_context, key, held)
+            step.tables.beside_value(step_context, key, under_permit)
         # Other processes must not wait for the database while the node is asked.
         self.left(step_context)
-        unbound = any(map(_is_unbound, kept.versions))
+        unbound = any(map(_is_unbound, kept_output.versions))
         if unbound:
-            step.require_recordable(kept.permitted[0], step_context, output.output_name)
+            step.require_recordable(kept_output.permitted[0], step_context, output.output_name)
         if unbound and not step.answer.records_unbound:
             require_no_subjects(step_context, key, step.answer)
-            metadata = {one.partition: step.output_metadata(one) | _NOT_BOUND for one in kept.permitted}
+            metadata = {
+                permitted.partition: step.output_metadata(permitted) | _NOT_BOUND
+                for permitted in kept_output.permitted
+            }
         else:
-            kept.record()
-            metadata = _told(step, context, kept.versions)
+            kept_output.record()
+            metadata = _report_versions(step, context, kept_output.versions)
         say_of_partitions(step_context, key, metadata)
 
 
-def _stored_by_work(
+def _hand_over_stored(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> KeptOutput:
     """Hand over an output that dbt or its function has stored."""
-    name, kept = name_in(context, key), cast("KeptOutput", ManagedOutput(step, context, key, None, output))
-    if step.dbt is not None and (built := step.dbt.built(name)) is not None:
+    name = name_in(context, key)
+    kept_output = cast("KeptOutput", ManagedOutput(step, context, key, None, output))
+    built = step.dbt.built(name) if step.dbt is not None else None
+    if built is not None:
         say_set_aside(context.log, name, built)
-        kept = ModelOutput(step, slots_of(context, key), built)
+        kept_output = ModelOutput(step, slots_of(context, key), built)
     elif step.dbt is not None:
         # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
-        if (held := step.held(context, key)) is not None and (text := held.obstacle(NoneType)):
-            raise refused_late(held, text)
+        under_permit = step.under_permit(context, key)
+        if under_permit is not None:
+            _require_no_obstacle(under_permit, NoneType)
         step.require_storable(context, output.output_name, key, has_value=False)
-    kept.hand_over()
-    return kept
+    kept_output.hand_over()
+    return kept_output
+
+
+def _require_no_obstacle(under_permit: Held, kind: type, value: object = None) -> None:
+    """Refuse an output after the work, if a value of this class cannot be held to its permit."""
+    if obstacle := under_permit.obstacle(kind):
+        raise refused_late(under_permit, obstacle, value)
 
 
 def _is_unbound(version: NewVersion) -> bool:
     return version.measured is None or version.measured.bound_by == "nothing"
 
 
-def _told(
+def _report_versions(
     step: GovernedStep, context: dg.OutputContext, versions: Sequence[NewVersion]
 ) -> dict[str, dict[str, Any]]:
     """Log what was left out of recorded versions. Returns the metadata of each partition's materialization."""
@@ -324,27 +362,29 @@ def _told(
     }
 
 
-def _require_placed_beside(held: Held, value: object) -> None:
+def _require_placed_beside(under_permit: Held, value: object) -> None:
     """Look at the declared place of an output that one of Comity's IO managers is about to store.
 
     Raises:
         WriteRefused: the function has also written its table there, with more than the permit allows.
     """
-    if held.place is None or callable(held.place) or isinstance(value, WrittenFile):
+    if under_permit.place is None or callable(under_permit.place) or isinstance(value, WrittenFile):
         return
-    path = data_at(held.place, held.permitted.partition)
+    path = data_at(under_permit.place, under_permit.permitted.partition)
     if Path(f"{path}.comity").exists():
         # The place is the IO manager's own file, which still has the version before.
         return
     from comity.steps.project_stores.stored_table import require_placed
 
     try:
-        require_placed(held, Given(), must_see=False)
+        require_placed(under_permit, Given(), must_see=False)
     except UnwritableError as exc:
-        raise refused_late(held, f"{held.permitted.asset} is not written: {exc}", cause=exc.cause) from exc
+        raise refused_late(
+            under_permit, f"{under_permit.permitted.asset} is not written: {exc}", cause=exc.cause
+        ) from exc
 
 
-def _keeper(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:
+def _storing_manager(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:
     """The IO manager that keeps an output; None if its function has stored the data by itself."""
     manager = manager_of(context, output.output_name)
     if manager is None or output.value is None or output.value is NoValueSentinel:
@@ -356,7 +396,7 @@ def _keeper(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[A
     return manager
 
 
-def _judged(
+def _step_and_asset(
     gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
 ) -> tuple[GovernedStep | None, dg.AssetKey | None]:
     """The step and the asset of an output that is made under a permit; None for any other output."""

@@ -6,7 +6,7 @@ A value of Python's own types, under a permit without limits, needs neither pand
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -43,12 +43,17 @@ def value_to_store(
     manager: object,
     output: dg.Output[Any],
     permitted: Sequence[PermittedOutput],
-    held: Held,
+    under_permit: Held,
     lakes: Sequence[LakeOutput],
 ) -> tuple[Any, Given]:
-    """As `narrowed`, for an IO manager. `lakes` has the partitions of an output in a lake table."""
+    """Restrict a value to its permit. Returns the value for the IO manager, and a description of it.
+
+    `lakes` has the partitions of an output in a lake table. Raises as `narrowed`.
+    """
     value, had_data = output.value, has_files(manager, context, output)
-    if value.__class__.__module__ == "builtins" and not (limits(held.permitted) or held.must_see):
+    if value.__class__.__module__ == "builtins" and not (
+        limits(under_permit.permitted) or under_permit.must_see
+    ):
         is_list = value.__class__ is list
         return value, Given(rows=len(value) if is_list else 0, had_data=had_data, is_counted=is_list)
     from comity.steps.project_stores.stored_table import narrowed
@@ -57,18 +62,18 @@ def value_to_store(
         return table_kept(manager, context, output, withheld) if withheld or is_database(manager) else None
 
     if not lakes:
-        return narrowed(value, permitted, held, kept, had_data=had_data)
+        return narrowed(value, permitted, under_permit, kept, had_data=had_data)
     # The output's own metadata may ask for another mode than its definition.
     mode = mode_of(manager, storing_context(context, output.output_name, output.metadata))
-    for each in lakes:
-        each.require_room(mode)
-        each.require_none_flagged(value)
-    value, given = narrowed(value, permitted, held, lambda _: None, had_data=had_data)
-    return lakes[0].fitted(value, given.restricted), given
+    for lake in lakes:
+        lake.require_room(mode)
+        lake.require_none_flagged(value)
+    value, handed_over = narrowed(value, permitted, under_permit, lambda _: None, had_data=had_data)
+    return lakes[0].fitted(value, handed_over.restricted), handed_over
 
 
 def stored_content(
-    manager: Any, context: dg.OutputContext, value: object, held: Held, given: Given
+    manager: Any, context: dg.OutputContext, value: object, under_permit: Held, handed_over: Given
 ) -> Measured:
     """The content of the partition that an IO manager has just stored, with the columns that the store has.
 
@@ -77,67 +82,93 @@ def stored_content(
         Exception: whatever the IO manager raises if it cannot load the value.
     """
     if not is_batch_frame(value):
-        return _stored(manager, context, value, held, given)
+        return _read_back(manager, context, value, under_permit, handed_over)
     from comity.steps.project_stores.spark_frames import as_applied, columns_alone
 
     try:
-        found = _stored(manager, context, value, held, given)
+        content = _read_back(manager, context, value, under_permit, handed_over)
     except NotImplementedError:
-        _say_unseen(manager, context)
-        found = UNBOUND
-    return columns_alone(value, held.permitted) if found.bound_by == "nothing" else as_applied(found)
+        _warn_unseen(manager, context)
+        content = UNBOUND
+    return (
+        columns_alone(value, under_permit.permitted) if content.bound_by == "nothing" else as_applied(content)
+    )
 
 
-def _stored(manager: Any, context: dg.OutputContext, value: object, held: Held, given: Given) -> Measured:
-    partition = held.permitted.partition
+def _read_back(
+    manager: Any, context: dg.OutputContext, value: object, under_permit: Held, handed_over: Given
+) -> Measured:
+    """Hash a stored partition, and check the whole of it against the permit: a store may keep older rows.
+
+    If older rows are possible and Comity sees no table, the content names no rows or columns. A strict permit then
+    refuses the output, unless the IO manager only writes. Raises as `stored_content`.
+    """
+    partition = under_permit.permitted.partition
     loading, paths = to_load(context, value, partition), files_of(manager, context)
     try:
-        found, loaded = kept_by(manager, loading, lambda: given.hashes)
+        content, loaded = kept_by(manager, loading, lambda: handed_over.hashes)
         # A frame that is kept as it is may give other rows each time.
-        if is_batch_frame(value) and (loaded is None or (loaded is value and not given.is_counted)):
-            found = UNBOUND
+        if is_batch_frame(value) and (loaded is None or (loaded is value and not handed_over.is_counted)):
+            content = UNBOUND
     except Exception as exc:
-        if held.is_strict and given.had_data and not isinstance(exc, NotImplementedError):
-            raise _unseen(manager, f"fails to load it ({type(exc).__name__})") from exc
+        if under_permit.is_strict and handed_over.had_data and not isinstance(exc, NotImplementedError):
+            raise _unseen_error(manager, f"fails to load it ({type(exc).__name__})") from exc
         raise
-    if is_batch_frame(value) and given.is_counted:
+    if is_batch_frame(value) and handed_over.is_counted:
         from comity.steps.project_stores.spark_frames import release
 
         release(value, loaded)
-    found = shaped(found, value if loaded is UNREAD else loaded, given.restricted)
-    is_new = paths is not None and (replaces_whole(manager) or not given.had_data)
-    if held.needs_place(type(value)) or (
-        not limits(held.permitted) and (is_new or loaded is not UNREAD or not is_table(value))
-    ):
-        return found
+    content = shaped(content, value if loaded is UNREAD else loaded, handed_over.restricted)
+    has_only_new_rows = paths is not None and (replaces_whole(manager) or not handed_over.had_data)
+    if under_permit.needs_place(type(value)):
+        # The value has no rows. The caller has checked the declared place.
+        return content
+    if not limits(under_permit.permitted):
+        may_have_unread_rows = not has_only_new_rows and loaded is UNREAD and is_table(value)
+        if not may_have_unread_rows:
+            return content
     from comity.steps.project_stores.stored_table import within_permit
+
+    table, why_unseen = _table_in_store(manager, loading, value, loaded, paths, partition)
+    if table is not None:
+        return within_permit(
+            content, table, under_permit, replace(handed_over, had_data=not has_only_new_rows)
+        )
+    if has_only_new_rows:
+        return content
+    if under_permit.is_strict and why_unseen:
+        raise _unseen_error(manager, why_unseen)
+    if under_permit.is_strict:
+        _warn_unseen(manager, context)
+    return content if content is UNBOUND else replace(content, rows=0, columns=())
+
+
+def _warn_unseen(manager: object, context: dg.OutputContext) -> None:
+    text = "Comity: %s cannot load %s, so nobody has seen whether the store keeps older rows."
+    context.log.warning(text, type(manager).__name__, context.asset_key.to_user_string())
+
+
+def _table_in_store(
+    manager: Any,
+    loading: dg.InputContext,
+    value: object,
+    loaded: object,
+    paths: Mapping[str, Any] | None,
+    partition: str,
+) -> tuple[Seen | None, str]:
+    """The table that the store has now, or why Comity sees none. `loaded` is `UNREAD` if only files were hashed."""
     from comity.steps.tables.seen_tables import seen_in
 
-    if is_batch_frame(value) and (
-        seen := _in_spark(value, manager, loading, paths[partition] if paths else loaded)
-    ):
-        why = ""
-    elif loaded is not UNREAD or paths is None or replaces_whole(manager):
-        seen, why = seen_in(value if loaded is UNREAD else loaded), _loads(loaded)
-    else:
-        seen, why = _in_files(manager, loading, paths[partition])
-    if seen is not None:
-        return within_permit(found, seen, held, replace(given, had_data=not is_new))
-    if is_new:
-        return found
-    if held.is_strict and why:
-        raise _unseen(manager, why)
-    if held.is_strict:
-        _say_unseen(manager, context)
-    return found if found is UNBOUND else replace(found, rows=0, columns=())
+    if is_batch_frame(value):
+        table = _table_in_spark(value, manager, loading, paths[partition] if paths else loaded)
+        if table:
+            return table, ""
+    if loaded is not UNREAD or paths is None or replaces_whole(manager):
+        return seen_in(value if loaded is UNREAD else loaded), _why_no_table(loaded)
+    return _table_in_files(manager, loading, paths[partition])
 
 
-def _say_unseen(manager: object, context: dg.OutputContext) -> None:
-    said = "Comity: %s cannot load %s, so nobody has seen whether the store keeps older rows."
-    context.log.warning(said, type(manager).__name__, context.asset_key.to_user_string())
-
-
-def _in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> Seen | None:
+def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> Seen | None:
     """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
     from comity.steps.project_stores.spark_frames import with_all_columns
     from comity.steps.tables.seen_tables import seen_at, seen_in
@@ -145,35 +176,38 @@ def _in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> 
     if is_batch_frame(kept):
         return seen_in(with_all_columns(frame, lambda: manager.load_input(loading)))
     path: Any = Path(kept) if isinstance(kept, str) else kept
-    if not hasattr(path, "is_dir") or (seen := seen_at(path, csv=False)) is None:
+    if not hasattr(path, "is_dir"):
+        return None
+    table = seen_at(path, csv=False)
+    if table is None:
         return None
     # Spark may lack the way to these files.
     with contextlib.suppress(Exception):
-        seen = seen_in(with_all_columns(frame, lambda: frame.sparkSession.read.parquet(str(path))))
-    return seen
+        table = seen_in(with_all_columns(frame, lambda: frame.sparkSession.read.parquet(str(path))))
+    return table
 
 
-def _in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen | None, str]:
+def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
     from comity.steps.tables.seen_tables import seen_at, seen_in
 
     # A reader of a folder may take the columns of the first file for those of all.
-    if (seen := seen_at(path, csv=False)) is not None:
-        return seen, ""
+    if (table := seen_at(path, csv=False)) is not None:
+        return table, ""
     try:
         loaded = manager.load_input(loading)
-        return seen_in(loaded) or seen_at(path), _loads(loaded)
+        return seen_in(loaded) or seen_at(path), _why_no_table(loaded)
     except NotImplementedError:
         return seen_at(path), ""
     except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
         return seen_at(path), f"fails to load it ({type(exc).__name__})"
 
 
-def _loads(loaded: object) -> str:
+def _why_no_table(loaded: object) -> str:
     return "" if loaded is None else f"loads {with_article(type(loaded).__name__)}, which is not a table"
 
 
-def _unseen(manager: object, why: str) -> UnwritableError:
+def _unseen_error(manager: object, why: str) -> UnwritableError:
     return unwritable(
         NOT_ENFORCEABLE,
         f"{type(manager).__name__} {why}, so Comity cannot see whether the store keeps older rows with more than the"

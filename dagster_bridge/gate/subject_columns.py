@@ -51,7 +51,7 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
 
 def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
     """Warn if an output that is made without a permit names a column of subjects."""
-    keys = (each.properties.asset_key for each in context.step.step_outputs if each.name == output_name)
+    keys = (output.properties.asset_key for output in context.step.step_outputs if output.name == output_name)
     for key in keys:
         if key is not None and SUBJECT in metadata_in(context, key):
             context.log.warning(
@@ -83,34 +83,36 @@ def subjects_of(
     if is_spark_frame(type(value)):
         from comity.steps.project_stores.spark_frames import frame_subjects
 
-        parts: Mapping[str, Any] = _belongs(context, key) if partitions[1:] else {partitions[0]: {}}
+        parts: Mapping[str, Any] = _partition_filters(context, key) if partitions[1:] else {partitions[0]: {}}
         return frame_subjects(value, column, parts)
     if not gives_table(value):
         raise unwritable(
             NOT_INDEXED, f"{SUBJECT} names a column, and {with_article(type(value).__name__)} is not a table"
         )
     if is_spark(type(value)) or (keeps_class and is_relation(value)):
-        said = f"{SUBJECT} names a column, and Comity reads neither pandas on Spark nor a restricted DuckDB relation"
-        raise unwritable(NOT_INDEXED, f"{said}: return a table of pandas, polars or Arrow")
+        text = f"{SUBJECT} names a column, and Comity reads neither pandas on Spark nor a restricted DuckDB relation"
+        raise unwritable(NOT_INDEXED, f"{text}: return a table of pandas, polars or Arrow")
     stays_reader = keeps_class and is_reader(value)
     if is_query(value) or is_reader(value) or is_relation(value):
         value = in_kind(arrow_table(value), kind_of(value))
     tables: Mapping[str, object] = {partitions[0]: value}
     if len(partitions) > 1:
-        tables = split(value, _belongs(context, key))
-    subjects = {partition: _subjects(table, column) for partition, table in tables.items()}
+        tables = split(value, _partition_filters(context, key))
+    subjects = {partition: _subjects_in_column(table, column) for partition, table in tables.items()}
     return (in_kind(value, READER) if stays_reader else value), subjects
 
 
-def _belongs(context: StepExecutionContext, key: dg.AssetKey) -> dict[str, Any]:
-    belongs = {each: declared_of(context, key, each).belongs for each in partitions_of(context, key)}
+def _partition_filters(context: StepExecutionContext, key: dg.AssetKey) -> dict[str, Any]:
+    belongs = {
+        partition: declared_of(context, key, partition).belongs for partition in partitions_of(context, key)
+    }
     if not all(belongs.values()):
         message = "each partition has its own index of subjects: name its column in `partition_expr`"
         raise unwritable("partitions_not_mapped", message)
     return belongs
 
 
-def _subjects(value: object, column: str) -> Subjects:
+def _subjects_in_column(value: object, column: str) -> Subjects:
     from comity.steps.tables.arrow import arrow_table, column_names, pd
     from comity.steps.tables.subjects import subjects_in
 

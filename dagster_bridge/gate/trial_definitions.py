@@ -46,12 +46,12 @@ def for_trial(
         keys: the keys under which the IO manager replaces that of the project.
     """
     resources = dict(definitions.resources or {})
-    own = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
-    return _changed(
+    moved_keys = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
+    return _with_assets_and_resources(
         definitions,
-        list(_set_apart(definitions, outside, own)) if outside else definitions.assets,
+        list(_set_apart(definitions, outside, moved_keys)) if outside else definitions.assets,
         {
-            **{name: resources[key] for key, name in own.items()},
+            **{name: resources[key] for key, name in moved_keys.items()},
             # A cell of a notebook may pass the same definitions again. They have the project's own managers already.
             **resources,
             **dict.fromkeys(keys, manager),
@@ -70,10 +70,12 @@ def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool
         return definitions
     lacking = "" if apart else f"write rules (comity policy template {project.rules} --dagster .), and "
     samples = Samples(project.samples, lacking)
-    return _changed(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
+    return _with_assets_and_resources(
+        definitions, assets, {**(definitions.resources or {}), SAMPLES: samples}
+    )
 
 
-def _changed(
+def _with_assets_and_resources(
     definitions: dg.Definitions, assets: Iterable[Any] | None, resources: Mapping[str, Any]
 ) -> dg.Definitions:
     return dg.Definitions(
@@ -92,18 +94,18 @@ def _changed(
     )
 
 
-def _set_apart(definitions: dg.Definitions, outside: str, own: Mapping[str, str]) -> Iterator[Any]:
+def _set_apart(definitions: dg.Definitions, outside: str, moved_keys: Mapping[str, str]) -> Iterator[Any]:
     """The assets of a project. Those that it does not make are named in `outside`, a domain that no policy covers.
 
     Args:
-        own: the keys of the project's own IO managers by their former keys. They load these assets, because only they
-            have them.
+        moved_keys: the new keys of the project's own IO managers, by their former keys. They load these assets,
+            because only they have them.
     """
 
     def apart(spec: dg.AssetSpec) -> dg.AssetSpec:
         manager = str(spec.metadata.get(_MANAGER_OF, IO_MANAGER))
-        named = spec.merge_attributes(metadata=_named(outside, spec.key))
-        return named.with_io_manager_key(own.get(manager, manager))
+        named = spec.merge_attributes(metadata=_outside_metadata(outside, spec.key))
+        return named.with_io_manager_key(moved_keys.get(manager, manager))
 
     # Before anything is changed: Dagster looks at all definitions to tell which assets are only named.
     graph = definitions.resolve_asset_graph()
@@ -112,9 +114,12 @@ def _set_apart(definitions: dg.Definitions, outside: str, own: Mapping[str, str]
     for asset in definitions.assets or ():
         if isinstance(asset, dg.SourceAsset):
             # Dagster cannot copy it with its function. This process has no other use for it.
-            asset.metadata = asset.raw_metadata = {**asset.raw_metadata, **_named(outside, asset.key)}
+            asset.metadata = asset.raw_metadata = {
+                **asset.raw_metadata,
+                **_outside_metadata(outside, asset.key),
+            }
             manager = asset.io_manager_key or IO_MANAGER
-            asset.io_manager_key = own.get(manager, manager)
+            asset.io_manager_key = moved_keys.get(manager, manager)
             yield asset
         elif isinstance(asset, dg.AssetSpec) or (
             isinstance(asset, dg.AssetsDefinition) and asset.is_external
@@ -124,7 +129,7 @@ def _set_apart(definitions: dg.Definitions, outside: str, own: Mapping[str, str]
             yield asset
 
 
-def _named(outside: str, key: dg.AssetKey) -> dict[str, Any]:
+def _outside_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
     return {ASSET_KEY: "/".join((outside, *key.path)), SET_APART: True}
 
 
@@ -154,7 +159,9 @@ class Samples(dg.IOManager):
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)
         files: dict[Format, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
-        form: Format | None = next((each for each in files if files[each].is_file()), None)
+        form: Format | None = next(
+            (file_format for file_format in files if files[file_format].is_file()), None
+        )
         if form is None or self._lacking:
             raise InputMissing(
                 f"{name} is a partner's asset, and only your organization's node can admit it. To develop without"
@@ -179,25 +186,32 @@ def _with_stand_ins(definitions: dg.Definitions) -> list[Any] | None:
     These are the assets that name a partner's in their metadata, and the inputs `<member>/<path>` that
     `partner_assets` would have defined.
     """
-    given: list[Any] = [*(definitions.assets or ())]
-    named = [each for each in given if isinstance(each, dg.AssetSpec) and is_partners(each.metadata)]
-    undefined = sorted(set(_undefined(definitions)))
-    if not named and not undefined:
+    assets: list[Any] = [*(definitions.assets or ())]
+    partner_specs = [
+        asset for asset in assets if isinstance(asset, dg.AssetSpec) and is_partners(asset.metadata)
+    ]
+    undefined = sorted(set(_undefined_partner_inputs(definitions)))
+    if not partner_specs and not undefined:
         return None
-    replaced = set(map(id, named))
-    specs = [*named, *(dg.AssetSpec(key, group_name="partners") for key in undefined)]
-    return [*(each for each in given if id(each) not in replaced), *map(_stand_in, specs)]
+    replaced = set(map(id, partner_specs))
+    specs = [*partner_specs, *(dg.AssetSpec(key, group_name="partners") for key in undefined)]
+    return [*(asset for asset in assets if id(asset) not in replaced), *map(_stand_in, specs)]
 
 
-def _undefined(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
+def _undefined_partner_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
     """The inputs whose keys begin with a domain, and which nothing defines. Dagster would not load the project."""
-    made = list(assets_defs_of(definitions))
-    given: list[Any] = [*(definitions.assets or ()), *made]
-    defined = {key for each in given for key in (each.keys if hasattr(each, "keys") else [each.key])}
-    for assets in made:
+    assets_defs = list(assets_defs_of(definitions))
+    all_assets: list[Any] = [*(definitions.assets or ()), *assets_defs]
+    defined: set[dg.AssetKey] = set()
+    for asset in all_assets:
+        defined.update(asset.keys if hasattr(asset, "keys") else [asset.key])
+    for assets in assets_defs:
         for name, key in assets.node_keys_by_input_name.items():
             is_loaded = not assets.node_def.input_def_named(name).dagster_type.is_nothing
-            if is_loaded and key not in defined and len(key.path) > 1 and "." in key.path[0]:
+            if not is_loaded or key in defined:
+                continue
+            begins_with_domain = len(key.path) > 1 and "." in key.path[0]
+            if begins_with_domain:
                 yield key
 
 

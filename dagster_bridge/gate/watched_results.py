@@ -39,10 +39,10 @@ class WatchedResults:
         """The part of a result that Dagster may see.
 
         Raises:
-            WriteRefused: it claims a decision, or that an asset was made which only a permit lets a step make.
+            WriteRefused: it sets Comity's own metadata, or reports a materialization that needs a permit.
             NodeUnavailable: a check that failed could not be recorded.
         """
-        self._require_no_claim(result)
+        self._require_no_reserved_metadata(result)
         step = self.step
         if step is not None:
             step.checks.look(self.context, result)
@@ -50,28 +50,28 @@ class WatchedResults:
             self._require_ungoverned(result.asset_key)
         return step.passed_on(result) if step is not None and (step.has_permit or step.has_sealed) else result
 
-    def _require_no_claim(self, result: object) -> None:
+    def _require_no_reserved_metadata(self, result: object) -> None:
         """Refuse a result with metadata that only the bridge may set."""
-        given: Any = result
+        untyped: Any = result
         if not isinstance(
             result, (dg.Output, dg.MaterializeResult, dg.AssetMaterialization, dg.AssetObservation)
         ):
             return
-        metadata: Mapping[str, object] = given.metadata or {}
+        metadata: Mapping[str, object] = untyped.metadata or {}
         if claimed := sorted(key for key in metadata if key.startswith(RESERVED)):
             text = (
                 f"step {self.context.step.key} sets the metadata {claimed[0]} by itself: keys that begin with"
                 f" {RESERVED} are reserved for Comity. Use another name"
             )
-            raise self._refused(text, TermForm("metadata_reserved", {"key": claimed[0]}))
+            raise self._refusal(text, TermForm("metadata_reserved", {"key": claimed[0]}))
 
     def _require_ungoverned(self, key: dg.AssetKey) -> None:
         """Refuse a materialization that a function reports by itself under a permit, or of a governed asset."""
         step, name = self.step, name_in(self.context, key)
         if step is not None and step.has_permit:
             is_output = key in dict(step.outputs_of(self.context)).values()
-            cure = "return its value, or a MaterializeResult" if is_output else "it is not its output"
-            text = f"step {step.name} reports a materialization of {name} by itself; {cure}"
+            advice = "return its value, or a MaterializeResult" if is_output else "it is not its output"
+            text = f"step {step.name} reports a materialization of {name} by itself; {advice}"
         else:
             # An unreadable list rules nothing out.
             with contextlib.suppress(ConfigError):
@@ -81,7 +81,7 @@ class WatchedResults:
                 f"step {self.context.step.key} reports a materialization of {name}, which is governed and not its"
                 " output: only an asset's own step materializes it, under a permit"
             )
-        raise self._refused(text, TermForm("materialization_not_an_output", {"asset": name}))
+        raise self._refusal(text, TermForm("materialization_not_an_output", {"asset": name}))
 
-    def _refused(self, text: str, cause: TermForm) -> WriteRefused:
+    def _refusal(self, text: str, cause: TermForm) -> WriteRefused:
         return WriteRefused(text, [cause], self.step.answer if self.step is not None else None)

@@ -19,38 +19,44 @@ Bare: TypeAlias = tuple[object, int]
 def without_metadata(result: object) -> Bare:
     """A result of a step's function with its value alone, and how many entries were taken out.
 
-    A data version stays, for without it Dagster cannot tell what is stale; so does a check's verdict. The metadata
+    A data version stays, because Dagster needs it to tell what is stale. So does a check's verdict. The metadata
     of an output stay until `bare_output`.
     """
-    given: Any = result
+    original: Any = result
     if isinstance(result, dg.MaterializeResult):
-        checks, taken = _checks(given.check_results)
+        checks, removed = _bare_checks(original.check_results)
         bare: object = dg.MaterializeResult(
-            given.asset_key, given.metadata, checks, given.data_version, given.tags, value=given.value
+            original.asset_key,
+            original.metadata,
+            checks,
+            original.data_version,
+            original.tags,
+            value=original.value,
         )
-        return bare, taken
+        return bare, removed
     if isinstance(result, dg.ObserveResult):
-        checks, taken = _checks(given.check_results)
-        bare = dg.ObserveResult(given.asset_key, check_results=checks, data_version=given.data_version)
-        return bare, taken + _entries(given.metadata, given.tags)
+        checks, removed = _bare_checks(original.check_results)
+        bare = dg.ObserveResult(original.asset_key, check_results=checks, data_version=original.data_version)
+        return bare, removed + _count_entries(original.metadata, original.tags)
     if isinstance(result, dg.AssetObservation):
-        bare = dg.AssetObservation(given.asset_key, partition=given.partition)
-        return bare, _entries(given.metadata, given.tags, given.description)
+        bare = dg.AssetObservation(original.asset_key, partition=original.partition)
+        return bare, _count_entries(original.metadata, original.tags, original.description)
     if isinstance(result, dg.AssetCheckResult):
-        return _check_result(given)
+        return _bare_check(original)
     if isinstance(result, dg.AssetCheckEvaluation):
         bare = dg.AssetCheckEvaluation(
-            asset_key=given.asset_key,
-            check_name=given.check_name,
-            passed=given.passed,
+            asset_key=original.asset_key,
+            check_name=original.check_name,
+            passed=original.passed,
             metadata={},
-            target_materialization_data=given.target_materialization_data,
-            severity=given.severity,
-            blocking=given.blocking,
+            target_materialization_data=original.target_materialization_data,
+            severity=original.severity,
+            blocking=original.blocking,
         )
-        return bare, _entries(given.metadata, given.description)
+        return bare, _count_entries(original.metadata, original.description)
     if isinstance(result, dg.ExpectationResult):
-        return dg.ExpectationResult(given.success, given.label), _entries(given.metadata, given.description)
+        bare = dg.ExpectationResult(original.success, original.label)
+        return bare, _count_entries(original.metadata, original.description)
     return result, 0
 
 
@@ -59,26 +65,26 @@ def bare_output(output: Any) -> Bare:
     kind = cast("Any", type(output))
     if isinstance(output, dg.DynamicOutput):
         dynamic = cast("Any", output)
-        return kind(dynamic.value, dynamic.mapping_key, dynamic.output_name), _entries(dynamic.metadata)
+        return kind(dynamic.value, dynamic.mapping_key, dynamic.output_name), _count_entries(dynamic.metadata)
     bare = kind(output.value, output.output_name, data_version=output.data_version)
-    return bare, _entries(output.metadata, output.tags)
+    return bare, _count_entries(output.metadata, output.tags)
 
 
-def _check_result(result: Any) -> tuple[dg.AssetCheckResult, int]:
+def _bare_check(result: Any) -> tuple[dg.AssetCheckResult, int]:
     bare = dg.AssetCheckResult(
         passed=result.passed,
         asset_key=result.asset_key,
         check_name=result.check_name,
         severity=result.severity,
     )
-    return bare, _entries(result.metadata, result.description)
+    return bare, _count_entries(result.metadata, result.description)
 
 
-def _checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
-    bare = [_check_result(each) for each in results or ()]
-    return [result for result, _ in bare], sum(taken for _, taken in bare)
+def _bare_checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
+    bare = [_bare_check(result) for result in results or ()]
+    return [result for result, _ in bare], sum(removed for _, removed in bare)
 
 
-def _entries(*attached: Any) -> int:
+def _count_entries(*attached: Any) -> int:
     """Entries of mappings, and one for each text."""
-    return sum(1 if isinstance(each, str) else len(each) for each in attached if each)
+    return sum(1 if isinstance(attachment, str) else len(attachment) for attachment in attached if attachment)

@@ -47,11 +47,12 @@ def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[
         CONTENT: dg.MetadataValue.text(BOUND),
         **({RECORD: dg.MetadataValue.text(first.actuation)} if len(written) == 1 else records_of(written)),
     }
-    if first.measured is not None and (how := enforcement_of(first.measured.media_type)):
-        metadata[ENFORCEMENT] = dg.MetadataValue.text(how)
-    restricted = [made.restricted for made in written if made.restricted is not None]
-    columns = sorted({column for each in restricted for column in each.columns_withheld})
-    rows = sum(each.rows_withheld for each in restricted)
+    enforcement = enforcement_of(first.measured.media_type) if first.measured is not None else None
+    if enforcement:
+        metadata[ENFORCEMENT] = dg.MetadataValue.text(enforcement)
+    restrictions = [version.restricted for version in written if version.restricted is not None]
+    columns = sorted({column for restriction in restrictions for column in restriction.columns_withheld})
+    rows = sum(restriction.rows_withheld for restriction in restrictions)
     if columns:
         metadata[COLUMNS_WITHHELD] = dg.MetadataValue.json(columns)
     if rows:
@@ -61,7 +62,7 @@ def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[
 
 def records_of(written: Sequence[NewVersion]) -> Metadata:
     """The metadata that name the records of some partitions."""
-    return {RECORD: dg.MetadataValue.json({made.slot.partition: made.actuation for made in written})}
+    return {RECORD: dg.MetadataValue.json({version.slot.partition: version.actuation for version in written})}
 
 
 def copies_metadata(
@@ -72,11 +73,11 @@ def copies_metadata(
 
     metadata: Metadata = {}
     copies = [version.copied for version in written if version.copied is not None]
-    given = next((copied.given for copied in copies if copied.given is not None), None)
-    if given is not None:
-        context.log.warning("Comity: %s", given.in_words())
-        metadata[WILDCARD] = dg.MetadataValue.text(given.pattern)
-        metadata[DATA_CLASSES] = dg.MetadataValue.json(list(given.data_classes))
+    wildcard = next((copied.given for copied in copies if copied.given is not None), None)
+    if wildcard is not None:
+        context.log.warning("Comity: %s", wildcard.in_words())
+        metadata[WILDCARD] = dg.MetadataValue.text(wildcard.pattern)
+        metadata[DATA_CLASSES] = dg.MetadataValue.json(list(wildcard.data_classes))
     form = RefusalForm(context.run_id, context.step_context.step.key, [name], "")
     message, causes = tell_not_copied(step.client, form, copies)
     if causes:
@@ -85,15 +86,17 @@ def copies_metadata(
     return metadata
 
 
-def columns_withheld(context: StepExecutionContext, asset: str, partition: str, actuation: str) -> list[str]:
+def columns_withheld(context: StepExecutionContext, asset: str, partition: str, version: str) -> list[str]:
     """The columns that Dagster's log names as withheld from a version of an input; none if it has another version."""
     key = next((key for key in named_inputs(context) if name_in(context, key) == asset), None)
     if key is None:
         return []
     wanted = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)
     for record in context.instance.fetch_materializations(wanted, limit=1).records:
-        made = record.asset_materialization
-        metadata: dict[str, Any] = {n: value.value for n, value in made.metadata.items()} if made else {}
-        if actuation in str(metadata.get(RECORD)):
+        event = record.asset_materialization
+        metadata: dict[str, Any] = (
+            {name: value.value for name, value in event.metadata.items()} if event else {}
+        )
+        if version in str(metadata.get(RECORD)):
             return list(metadata.get(COLUMNS_WITHHELD, ()))
     return []
