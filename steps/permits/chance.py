@@ -69,7 +69,11 @@ def _is_word(value: str) -> bool:
 
 
 def are_telling_texts(shared: Mapping[str, bool]) -> bool:
-    """Whether shared values are texts that no code would come by otherwise. Each maps to whether it is rare."""
+    """Whether shared texts are evidence of a copy: an identifier, enough characters of words, or many short codes.
+
+    Args:
+        shared: each value, with whether it is rare in the input. Rare words need fewer characters.
+    """
     if any(is_identifier(value, is_rare=is_rare) for value, is_rare in shared.items()):
         return True
     words = list(filter(_is_word, shared))
@@ -99,17 +103,25 @@ def is_irregular(values: Sequence[str]) -> bool:
 
 
 def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]) -> bool:
-    """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input."""
+    """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input.
+
+    An input that also has most of their neighbours would share any such value by chance. `share_in_input` gives the
+    share of a list of values that the input has.
+    """
     needed = min(MANY, max(SEVERAL, distinct // SEVERAL))
-    for form, neighbours_of in ((_NUMBER, _next_numbers), (_DATE, _next_dates)):
+    for form, neighbours_of in ((_NUMBER, _neighbouring_numbers), (_DATE, _neighbouring_dates)):
         values = list(filter(form.fullmatch, shared))
-        if len(values) >= needed and (neighbours := neighbours_of(values)):
-            density = max(share_in_input(neighbours), 1 / len(neighbours))
-            return density <= DENSITY_MAX and density ** len(values) <= CHANCE_MAX
+        if len(values) < needed:
+            continue
+        neighbours = neighbours_of(values)
+        if not neighbours:
+            continue
+        density = max(share_in_input(neighbours), 1 / len(neighbours))
+        return density <= DENSITY_MAX and density ** len(values) <= CHANCE_MAX
     return False
 
 
-def _next_numbers(values: Sequence[str]) -> list[str]:
+def _neighbouring_numbers(values: Sequence[str]) -> list[str]:
     """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
     places = max(len(value.partition(".")[2]) for value in values)
     step = Decimal(math.gcd(_ROUND, *(int(Decimal(value).scaleb(places)) for value in values))).scaleb(
@@ -118,7 +130,7 @@ def _next_numbers(values: Sequence[str]) -> list[str]:
     return [f"{(Decimal(value) + move).normalize():f}" for value in values for move in (step, -step)]
 
 
-def _next_dates(values: Sequence[str]) -> list[str]:
+def _neighbouring_dates(values: Sequence[str]) -> list[str]:
     """The moments one step before and after each value; none if the values stand for months, or are no dates."""
     try:
         moments = [datetime.fromisoformat(value[:19]).replace(tzinfo=None) for value in values]
@@ -143,15 +155,15 @@ def is_telling_order(first: Sequence[str], changes: int, distinct: int) -> bool:
         first: the first of the `distinct` values, in the order of the rows.
         changes: the number of rows with another value than the row before.
     """
-    if changes < distinct and _counts_on(first):
+    if changes < distinct and _are_consecutive(first):
         return False
     return changes + sum(3 * min(len(value), 2) for value in first) >= ORDER_BITS
 
 
-def _counts_on(values: Sequence[str]) -> bool:
+def _are_consecutive(values: Sequence[str]) -> bool:
     """Whether values follow each other as row numbers, years, days or months do."""
     if all(map(_DATE.fullmatch, values)):
-        following = _next_dates(values)[:-2:2]
+        following = _neighbouring_dates(values)[:-2:2]
         return following in ([], list(values[1:]))
     if not all(map(_NUMBER.fullmatch, values)):
         return all(map(_FIGURE.fullmatch, values)) and list(values) == sorted(values)

@@ -67,12 +67,12 @@ class Result:
         return allowed_names(self.names, permitted, self.folded, self.withheld)
 
     def nested_among(self, names: Iterable[str]) -> Iterable[str]:
-        """Those of some columns that keep named fields, if the store tells its types."""
+        """The columns among `names` that have named fields. Empty if the store does not report its types."""
         del names
         return ()
 
     def require_without(self, names: Sequence[str]) -> None:
-        """Check that the result keeps nothing in these of its columns. In a version, even their names are too much."""
+        """Check that the result has no data in these of its columns. A version may not even have their names."""
         if shown := ", ".join(map(repr, sorted(names)[:NAMED_MAX])):
             raise unwritable(
                 "staged_column_not_permitted", f"{self.what} has columns that are not permitted: {shown}"
@@ -92,7 +92,7 @@ class Result:
         from comity.steps.permits.restriction import counted
 
         parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))
-        return sum(each.rows for each in counted(parts, [obliged]).withheld)
+        return sum(report.rows for report in counted(parts, [obliged]).withheld)
 
     def parts_of(self, names: Sequence[str]) -> Iterable[Table]:
         return self.parts(names) if self.parts is not None else ()
@@ -100,7 +100,7 @@ class Result:
 
 def result_in(table: Table, rows: Rows = "restricted") -> Result:
     """A table in memory, as a result."""
-    return Result(table.column_names, lambda some: [table.select(some)], rows)
+    return Result(table.column_names, lambda names: [table.select(names)], rows)
 
 
 def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
@@ -112,19 +112,11 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     allowed = result.allowed_columns(permitted)
     result.require_without([name for name in result.names if name not in allowed])
     require_flat(result.nested_among(allowed), permitted)
-    if result.parts is None and permitted.obligations:
-        asked = "; ".join(term.in_words() for term in permitted.obligations)
-        raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
-    if result.parts is None and permitted.mode == "restrict" and not result.names:
-        part = (
-            "a part" if permitted.all_columns else f"the columns {', '.join(permitted.columns) or '(none)'}"
-        )
-        raise unwritable(
-            NOT_ENFORCEABLE, f"only {part} may be used, and nobody can tell which columns the data have"
-        )
+    if result.parts is None:
+        _require_checkable_without_rows(result, permitted)
     if result.rows == "written":
         require_met_by_work(permitted)
-    _require_changed(result, allowed, permitted)
+    _require_changes_applied(result, allowed, permitted)
     _require_groups(result, allowed, permitted)
     return list(allowed.values())
 
@@ -138,61 +130,88 @@ def excess_of(result: Result, permitted: PermittedOutput) -> TermForm | None:
     return None
 
 
-def _require_changed(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
-    values, replaced = (
-        (permitted.values or PermitValues()).of(permitted.asset),
-        replaced_names(allowed, permitted),
-    )
+def _require_checkable_without_rows(result: Result, permitted: PermittedOutput) -> None:
+    """Check that the names of the columns are enough to show that a result meets its permit."""
+    if permitted.obligations:
+        asked = "; ".join(term.in_words() for term in permitted.obligations)
+        raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
+    if permitted.mode == "restrict" and not result.names:
+        part = (
+            "a part" if permitted.all_columns else f"the columns {', '.join(permitted.columns) or '(none)'}"
+        )
+        raise unwritable(
+            NOT_ENFORCEABLE, f"only {part} may be used, and nobody can tell which columns the data have"
+        )
+
+
+def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+    """Check that replaced columns have the form of their replacement, and that the rows meet the permit's conditions.
+
+    A condition is not tested if Comity has filtered all rows, or if its column is withheld or replaced. In the second
+    case, a store with older rows is refused, because Comity has not filtered these rows under this permit.
+    """
+    values = (permitted.values or PermitValues()).of(permitted.asset)
+    replaced = replaced_names(allowed, permitted)
     changes = changes_of_columns(allowed, permitted)
-    for change in (each for each in changes if each.code not in CONDITIONS):
-        if not result.meets(change, values):
-            said = f"has values in the column {change.column!r} that the permit replaces, by {change.code}"
-            raise unwritable("staged_values_not_permitted", f"{result.what} {said}", column=change.column)
+    for change in changes:
+        is_replacement = change.code not in CONDITIONS
+        if is_replacement and not result.meets(change, values):
+            problem = f"has values in the column {change.column!r} that the permit replaces, by {change.code}"
+            raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
+    if result.rows == "restricted":
+        return
     if result.rows == "older":
         # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
-        unlike = {*map(any_case, replaced), *(each.column for each in values.replaced())}
+        ever_replaced = {*map(any_case, replaced), *(earlier.column for earlier in values.replaced())}
         values = replace(values, earlier={})
         names = [*result.names, *result.withheld]
         require_classes(
             names, permitted, "the stored table", "let the IO manager replace the table, or use partitions"
         )
-        for change in (
-            change for change in changes_in(permitted.obligations, names) if change.code in CONDITIONS
-        ):
-            _require_shown(
-                change, is_shown=bool(named(allowed, change.column)) and any_case(change.column) not in unlike
-            )
-    for change in (each for each in changes if each.code in CONDITIONS and each.column not in replaced):
-        if result.rows != "restricted" and not result.meets(change, values):
-            said = f"{result.what} has rows that the permit leaves out, by {change.code} of {change.column!r}"
-            raise unwritable("staged_values_not_permitted", said, column=change.column)
+        for change in changes_in(permitted.obligations, names):
+            if change.code in CONDITIONS:
+                is_stored = bool(named(allowed, change.column))
+                _require_shown(change, is_shown=is_stored and any_case(change.column) not in ever_replaced)
+    for change in changes:
+        is_testable_condition = change.code in CONDITIONS and change.column not in replaced
+        if is_testable_condition and not result.meets(change, values):
+            problem = f"has rows that the permit leaves out, by {change.code} of {change.column!r}"
+            raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
 
 
 def _require_groups(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
-    """Groups by a column that the permit withholds were counted before that column was removed.
+    """Check that the columns of a result show no group that is too small, and no count that is too low.
 
-    So were persons whose ids it withholds or replaces. The result then only shows that each group has enough rows.
+    Groups by a withheld column were counted before that column was removed. So were persons whose ids the permit
+    withholds or replaces. The result then only shows that each group has enough rows. Older rows of a store were not
+    counted, so such a result needs all columns of the groups, and the real ids.
     """
-    real = allowed.keys() - replaced_names(allowed, permitted)
+    unchanged = allowed.keys() - replaced_names(allowed, permitted)
     for obliged in groups_for(result.names, permitted):
-        seen = obliged if obliged.distinct in real else replace(obliged, distinct="")
+        countable = obliged if obliged.distinct in unchanged else replace(obliged, distinct="")
         if result.rows == "older":
             for name in obliged.grouping:
                 _require_shown(obliged.grouped_by([name]), is_shown=name in allowed)
-            _require_shown(replace(obliged, column=obliged.distinct), is_shown=seen == obliged)
-        elif result.rows != "added_to" and (
-            kept := seen.within([name for name in seen.grouping if keeps(permitted, name)])
-        ):
-            require_columns(result.names, [obliged if result.rows == "written" else kept])
-        if (shown := seen.within(allowed)) and (rows := result.too_few(shown)):
-            columns = ", ".join(map(repr, shown.grouping))
+            _require_shown(replace(obliged, column=obliged.distinct), is_shown=countable == obliged)
+        elif result.rows != "added_to":
+            by_kept_columns = countable.within(
+                [name for name in countable.grouping if keeps(permitted, name)]
+            )
+            if by_kept_columns:
+                require_columns(result.names, [obliged if result.rows == "written" else by_kept_columns])
+        testable = countable.within(allowed)
+        if testable is None:
+            continue
+        if rows := result.too_few(testable):
+            columns = ", ".join(map(repr, testable.grouping))
             problem = (
                 f"{result.what} has rows that the permit leaves out, by {obliged.code} of {columns}: {rows}"
             )
-            raise unwritable("staged_rows_not_permitted", problem, column=shown.column)
+            raise unwritable("staged_rows_not_permitted", problem, column=testable.column)
 
 
 def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:
+    """Refuse a store with older rows, unless it shows the real values that an obligation needs."""
     if not is_shown:
         raise unwritable(
             NOT_ENFORCEABLE,

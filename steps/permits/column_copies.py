@@ -144,6 +144,7 @@ class LoadedColumns:
         self._kept_cells = 0
 
     def add(self, asset: str, columns: Iterable[Column], is_classed: Callable[[str], bool]) -> None:
+        """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
         self._shrink()
         classed: list[Any] = []
         for column in columns:
@@ -159,6 +160,7 @@ class LoadedColumns:
                 self._kept_cells += column.rows
 
     def _shrink(self) -> None:
+        """Bound the memory: reduce the oldest columns without a class to hashes, as `CODES_MAX` describes."""
         while self._kept_cells > KEPT_CELLS_MAX:
             loaded, column, classed = self._kept.popleft()
             self._kept_cells -= column.rows
@@ -180,7 +182,7 @@ class Match:
 
 
 class OutputColumn:
-    """The single values of an output's column, or of one of its fields. Batches without a classed value only count."""
+    """The values of an output's column, or of one of its fields. A batch without a classed value is only counted."""
 
     def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
         self.name, self.sources = name, sources
@@ -192,22 +194,25 @@ class OutputColumn:
     def add(self, cells: Any) -> None:
         if is_number_or_time(cells):
             sample = np.unique(hashes_of(spelled(sample_of(cells, SAMPLE_VALUES))))
-            if self._classed(sample).sum() <= LARGE_PART * len(sample):
+            if self._in_any_source(sample).sum() <= LARGE_PART * len(sample):
                 self._other_values += len(sample)
                 return
-        fewer = without_repeats(cells)
-        texts = spelled(fewer)
+        deduplicated = without_repeats(cells)
+        texts = spelled(deduplicated)
         rows = hashes_of(texts)
-        if self._classed(np.sort(rows[:SAMPLE_VALUES])).any() or self._classed(np.sort(rows)).any():
-            self._texts.append(texts if fewer is cells else spelled(cells))
-            self._rows.append(rows if fewer is cells else hashes_of(self._texts[-1]))
+        if (
+            self._in_any_source(np.sort(rows[:SAMPLE_VALUES])).any()
+            or self._in_any_source(np.sort(rows)).any()
+        ):
+            self._texts.append(texts if deduplicated is cells else spelled(cells))
+            self._rows.append(rows if deduplicated is cells else hashes_of(self._texts[-1]))
         else:
             self._other_values += len(np.unique(rows[:CODES_MAX]))
         if not is_number_or_time(cells):
             addresses = np.sort(hashes_of(addresses_within(texts)))
             self._in_prose += (source for source in self.sources if source.has(addresses).any())
 
-    def _classed(self, hashes: Any) -> Any:
+    def _in_any_source(self, hashes: Any) -> Any:
         return np.logical_or.reduce([source.has(hashes) for source in self.sources])
 
     @cached_property
@@ -219,7 +224,11 @@ class OutputColumn:
         """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
         # `np.unique` would sort stably, which takes three times as long.
         order = self.rows.argsort()
-        return np.minimum.reduceat(order, np.flatnonzero(_changes(self.rows[order]))) if len(order) else order
+        return (
+            np.minimum.reduceat(order, np.flatnonzero(_differs_from_previous(self.rows[order])))
+            if len(order)
+            else order
+        )
 
     @cached_property
     def distinct(self) -> Any:
@@ -237,68 +246,86 @@ class OutputColumn:
 
     def _sample(self, source: InputColumn, mask: Any) -> dict[str, bool]:
         """Some of the values that the source has, each with whether it is rare there."""
-        places = _some_places(mask)
+        places = _sample_places(mask)
         return dict(
             zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
         )
 
     def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
-        """The sources of the column's values. `others` are the input columns from which it would get no new class."""
-        shared = {source: mask for source in self.sources if (mask := source.has(self.distinct)).any()}
+        """Yield the sources of the column's values. Partial copies count only if no source has nearly all values.
+
+        Args:
+            others: the input columns from which it would get no new class. They may explain shared values.
+            earlier: the sources that it has copied before. They need less evidence.
+        """
+        masks = ((source, source.has(self.distinct)) for source in self.sources)
+        shared = {source: mask for source, mask in masks if mask.any()}
         whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
-        if not len(self.rows) + self._other_values:
+        has_no_values = len(self.rows) + self._other_values == 0
+        if has_no_values:
             yield from (Match(self.name, source, "all") for source in earlier if not source.distinct)
         for source, mask in shared.items():
             excusing = [other for other in others if not other.repeats(source)]
             if source in earlier and self._is_still_copy(mask, excusing):
                 whole[source] = mask
                 yield Match(self.name, source, "all")
-            elif source in whole and (extent := self._as_copy(source, mask, excusing)):
-                yield Match(self.name, source, extent)
-        parts = (
-            {}
-            if whole
-            else {source: mask for source, mask in shared.items() if self._has_some(source, mask, others)}
-        )
+            elif source in whole:
+                extent = self._extent_of_copy(source, mask, excusing)
+                if extent:
+                    yield Match(self.name, source, extent)
+        if not whole:
+            yield from self._partial_matches(shared, others)
+        for source in dict.fromkeys(self._in_prose):
+            if source not in whole:
+                yield Match(self.name, source, "some")
+
+    def _partial_matches(self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]) -> list[Match]:
+        """The sources of a part of the values. If together they give nearly all values, each counts as `all`."""
+        parts = {
+            source: mask for source, mask in shared.items() if self._is_partial_copy(source, mask, others)
+        }
+        if not parts:
+            return []
         # Code may take each value from one of several columns.
-        is_made_of_parts = (
-            bool(parts) and self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
-        )
-        yield from (Match(self.name, source, "all" if is_made_of_parts else "some") for source in parts)
-        yield from (
-            Match(self.name, source, "some")
-            for source in dict.fromkeys(self._in_prose)
-            if source not in whole
-        )
+        is_made_of_parts = self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
+        return [Match(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Judge a column that was a copy before. Another column may have a few of its values by chance."""
+        """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
         if self._share(mask) < STILL_MOST:
             return False
         if mask.sum() < chance.SEVERAL:
             return True
         return bool(self._unexplained(mask, others).any())
 
-    def _as_copy(
+    def _extent_of_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
     ) -> Literal["all", "doubtful", ""]:
-        """Judge a column that has nearly all of its values in common with a source."""
+        """Judge a column that has nearly all of its values in common with a source. Empty means that it is no copy.
+
+        The evidence is the values themselves, or else their order or frequency. It does not count if `others` explain
+        it as well. Many unexplained values without such evidence are `doubtful`. `mask` marks the shared values.
+        """
         sample = self._sample(source, mask)
         if self._is_telling(source, sample):
             if self._unexplained(mask, others).any():
                 return "doubtful" if self._may_be_labels(source, mask) else "all"
             # The other column may only lack its class.
             return "doubtful" if any(map(contact_kind, sample)) else ""
-        for has_rows_of in (self._is_in_order, self._is_filtered, self._is_sorted):
+        for has_rows_of in (self._is_in_order, self._is_filtered, self._is_reordered):
             if has_rows_of(source):
                 alike = (other for other in others if other.may_have(self._values(slice(1))))
                 return "" if any(map(has_rows_of, alike)) else "all"
-        if len(sample) < min(chance.MANY, max(3, source.distinct)):
+        shares_few_values = len(sample) < min(chance.MANY, max(3, source.distinct))
+        if shares_few_values:
             return ""
         return "doubtful" if self._unexplained(mask, others).any() else ""
 
     def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
-        """Whether the names of a few people would have to fill as many rows as the whole source has."""
+        """Whether shared words may be the code's own labels, which only happen to be names in the source.
+
+        In a copy, the names of a few people would have to fill as many rows as the whole source has.
+        """
         if len(self.rows) < source.rows:
             return False
         return chance.may_be_labels(
@@ -311,16 +338,17 @@ class OutputColumn:
         if not chance.is_irregular(self._values(first[self._first_rows[first].argsort()]).to_pylist()):
             return False
         rows = self.rows[:SAMPLE_VALUES]
-        return source.has_with_gaps(rows[_changes(rows)])
+        return source.has_with_gaps(rows[_differs_from_previous(rows)])
 
     def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
+        """Whether the shared values are evidence of a copy by themselves, in any order."""
         if chance.are_telling_texts(sample):
             return True
         return chance.are_sparse(
             list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
         )
 
-    def _is_sorted(self, source: InputColumn) -> bool:
+    def _is_reordered(self, source: InputColumn) -> bool:
         return source.has_in_any_order(self.rows)
 
     def _is_in_order(self, source: InputColumn) -> bool:
@@ -331,34 +359,34 @@ class OutputColumn:
             self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
         )
 
-    def _has_some(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Judge a column that has values of a source among other values."""
+    def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
+        """Whether the column has values of a source among its own, which neither chance nor `others` explain."""
         sample = self._sample(source, mask)
         if not chance.are_telling_texts(sample):
             return False
         if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(SAMPLE_VALUES))):
             # An address among remarks is a leak, also if an input had it there already.
             return True
-        left = self._unexplained(mask, others)
-        sample = self._sample(source, left)
+        unexplained = self._unexplained(mask, others)
+        sample = self._sample(source, unexplained)
         texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
         if any(chance.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
             return True
-        if self._may_be_labels(source, left):
+        if self._may_be_labels(source, unexplained):
             return False
         # Other people have the same names, and other numbers are equal, now and then.
-        is_large = left.sum() >= LARGE_PART * min(
-            len(left) + self._other_values, max(chance.MANY, source.distinct)
+        is_large = unexplained.sum() >= LARGE_PART * min(
+            len(unexplained) + self._other_values, max(chance.MANY, source.distinct)
         )
         return bool(is_large) and chance.are_telling_texts(sample)
 
     def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
         """Those values of a mask that none of the other columns has."""
-        left = mask.copy()
+        unexplained = mask.copy()
         for other in sorted(others, key=lambda other: other.name != self.name):
-            if left.any() and other.may_have(self._values(_some_places(left))):
-                left &= ~other.has(self.distinct)
-        return left
+            if unexplained.any() and other.may_have(self._values(_sample_places(unexplained))):
+                unexplained &= ~other.has(self.distinct)
+        return unexplained
 
 
 def _source_of_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
@@ -395,26 +423,26 @@ def matches(
             text = f"the names of columns hold values of `{holder.name}`, and a record would keep them. Rename them"
             raise unwritable("column_copied", text, column="(names)", source=holder.name)
         sources = sources_of(column.name)
-        for place, leaf in enumerate(leaves_of(column.read())) if sources else ():
+        if not sources:
+            continue
+        for place, leaf in enumerate(leaves_of(column.read())):
             compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
     if is_empty:
         return [Match(name, source, "all") for name, _ in compared for source in earlier_of(name)]
-    return [
-        match
-        for output in compared.values()
-        for match in output.matches(
-            [other for other in loaded if other not in output.sources], earlier_of(output.name)
-        )
-    ]
+    copies: list[Match] = []
+    for output in compared.values():
+        others = [other for other in loaded if other not in output.sources]
+        copies.extend(output.matches(others, earlier_of(output.name)))
+    return copies
 
 
-def _changes(rows: Any) -> Any:
+def _differs_from_previous(rows: Any) -> Any:
     """A mask of the rows that differ from the one before."""
     return np.append(arr=True, values=rows[1:] != rows[:-1])
 
 
-def _some_places(mask: Any) -> Any:
-    """Hashes ascend in no order of their values, so the first places are a fair sample."""
+def _sample_places(mask: Any) -> Any:
+    """The first places that a mask marks. They are a fair sample, because hashes do not keep the order of values."""
     return np.flatnonzero(mask)[:SAMPLE_VALUES]
 
 

@@ -13,7 +13,7 @@ from comity.steps.tables.formats import unwritable
 
 NESTED: Final = "__"
 """Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
-_OF_LOADERS: Final = re.compile(
+_LOADER_COLUMN: Final = re.compile(
     r"_dlt_((load_|parent_|root_)?id|list_idx|valid_(from|to))|_sling_((loaded|deleted|synced)_at|row_num|exec_id)",
     re.IGNORECASE,
 )
@@ -28,8 +28,9 @@ def unrestrictable(nested: Iterable[str], permitted: PermittedOutput) -> list[st
 
 
 def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
-    """Raises: UnwritableError: one of the permitted columns with named fields is `unrestrictable`."""
-    for name in unrestrictable(nested, permitted):
+    """Raise `UnwritableError` if one of the permitted columns with named fields is `unrestrictable`."""
+    if refused := unrestrictable(nested, permitted):
+        name = refused[0]
         problem = f"column {name!r} holds fields of its own, which a permit for columns cannot withhold"
         raise unwritable("column_not_restrictable", f"{problem}: make each a column", column=name)
 
@@ -37,23 +38,27 @@ def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
 def allowed_paths(
     names: Iterable[str], path: str, permitted: PermittedOutput, folded: Folded
 ) -> dict[str, str]:
-    """As `allowed_names`, for fields that a loader has made columns. Its own columns may have no name in the record."""
-    whole = {column: NESTED.join(filter(None, (path, column))) for column in names}
-    allowed = allowed_names(list(whole.values()), permitted, folded)
+    """The columns that a permit allows in a table that a loader has flattened, each with its name in the record.
+
+    `path` is the field that a child table holds; empty for the main table. If the permit lists no columns, it has to
+    allow every part of a column's path. The loader's own columns need not be listed, and may get an empty name.
+    """
+    full_names = {column: NESTED.join(filter(None, (path, column))) for column in names}
+    allowed = allowed_names(list(full_names.values()), permitted, folded)
     ended, recorded = set(map(any_case, permitted.ended)), dict[str, str]()
-    for column, name in whole.items():
+    for column, name in full_names.items():
         # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
         fields = name.split(NESTED)
         paths = [NESTED.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)]
-        is_loaders = _OF_LOADERS.fullmatch(column) is not None
+        is_loader_column = _LOADER_COLUMN.fullmatch(column) is not None
         if not permitted.columns:
             if name in allowed and permitted.allowed(paths) == paths:
-                recorded[column] = "" if path and is_loaders else name
+                recorded[column] = "" if path and is_loader_column else name
         elif name in allowed:
             recorded[column] = allowed[name]
         elif not ended.isdisjoint(map(any_case, paths)):
             continue
-        elif is_loaders:
+        elif is_loader_column:
             recorded[column] = ""
         elif NESTED in name:
             # If the permit withholds no column, a listed column also covers the fields within it.

@@ -56,12 +56,12 @@ class Restricted:
 
     @property
     def rows_withheld(self) -> int:
-        return sum(each.rows for each in self.withheld)
+        return sum(report.rows for report in self.withheld)
 
 
 @dataclass(frozen=True, order=True, slots=True)
 class Obliged:
-    """An obligation that this version can meet.
+    """An obligation about groups or counts, `min_group_rows` or `min_count`, with valid parameters.
 
     Attributes:
         distinct: the column that names the person of each row; empty if rows are counted.
@@ -95,7 +95,7 @@ class Obliged:
 
 def person_columns(obligations: Iterable[Obliged]) -> dict[str, str]:
     """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
-    names = sorted({each.distinct for each in obligations if each.distinct})
+    names = sorted({obliged.distinct for obliged in obligations if obliged.distinct})
     return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
 
 
@@ -140,12 +140,13 @@ def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
     replaced = {
         change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
     }
-    return [
-        each.grouped_by([name])
-        for each in all_obliged(permitted.obligations)
-        for name in each.columns
-        if not keeps(permitted, name) or (name == each.distinct and name.casefold() in replaced)
-    ]
+    hidden: list[Obliged] = []
+    for obliged in all_obliged(permitted.obligations):
+        for name in obliged.columns:
+            is_withheld = not keeps(permitted, name)
+            if is_withheld or (name == obliged.distinct and name.casefold() in replaced):
+                hidden.append(obliged.grouped_by([name]))
+    return hidden
 
 
 def as_met(permitted: PermittedOutput) -> PermittedOutput:
@@ -160,14 +161,15 @@ def require_met_by_work(permitted: PermittedOutput) -> None:
         UnwritableError: it cannot.
     """
     if changes_values(permitted):
-        said = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
-        raise unwritable(NOT_ENFORCEABLE, said, asset=permitted.asset)
-    for each in withheld_groups(permitted):
-        said = (
-            f"the permit leaves out rows by the column {each.column!r}, which it withholds, so nobody can see that"
+        why = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
+        raise unwritable(NOT_ENFORCEABLE, why, asset=permitted.asset)
+    if hidden := withheld_groups(permitted):
+        column = hidden[0].column
+        why = (
+            f"the permit leaves out rows by the column {column!r}, which it withholds, so nobody can see that"
             ' these rows are gone: return the table with that column, or remove `beyond_permit = "discard"`'
         )
-        raise unwritable("obligation_column_missing", said, column=each.column)
+        raise unwritable("obligation_column_missing", why, column=column)
 
 
 def require_alike(permitted: Sequence[PermittedOutput]) -> None:
@@ -176,8 +178,13 @@ def require_alike(permitted: Sequence[PermittedOutput]) -> None:
     Raises:
         UnwritableError: the permit leaves out rows, or differs by partition.
     """
-    kinds = {(each.mode, tuple(each.columns), each.all_columns, each.withheld_keys) for each in permitted}
-    if len(permitted) > 1 and (len(kinds) > 1 or any(each.obligations for each in permitted)):
+    restrictions = {
+        (output.mode, tuple(output.columns), output.all_columns, output.withheld_keys) for output in permitted
+    }
+    if len(permitted) <= 1:
+        return
+    differs_by_partition = len(restrictions) > 1
+    if differs_by_partition or any(output.obligations for output in permitted):
         message = "the permit withholds rows of single partitions: materialize one partition at a time"
         raise unwritable("partitions_not_mapped", message)
 
@@ -211,7 +218,7 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
     Raises:
         UnwritableError: `obligation_unknown`, `obligation_invalid`.
     """
-    return strictest(_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    return strictest(_parse_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
 
 def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
@@ -220,23 +227,23 @@ def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
     return sorted(largest.values())
 
 
-def _obliged(term: TermForm) -> Obliged:
-    number = _LEAST.get(term.code)
-    if number is None:
+def _parse_obliged(term: TermForm) -> Obliged:
+    least_key = _LEAST.get(term.code)
+    if least_key is None:
         raise unwritable(
             "obligation_unknown",
             f"the permit asks for {term.code}, which this version cannot do",
             obligation=term.code,
         )
-    naming = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
-    column, least = term.parameters.get(naming), term.parameters.get(number)
+    column_key = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
+    column, least = term.parameters.get(column_key), term.parameters.get(least_key)
     distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
-    known = {naming, number, "distinct"} if distinct else {naming, number}
-    if set(term.parameters) != known or not isinstance(column, str) or not isinstance(distinct, str):
-        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
+    expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
+    if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
+        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{least_key}`")
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
-        raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
-    if naming == "columns" and not all(column.split("|")):
+        raise unwritable("obligation_invalid", f"{term.code} has {least_key}={least!r}, not one or more")
+    if column_key == "columns" and not all(column.split("|")):
         raise unwritable(
             "obligation_invalid", f"{term.code} has an empty name in `columns`: correct the rule"
         )
@@ -259,5 +266,5 @@ def no_numbers(column: str) -> UnwritableError:
 
 def unfit(change: Change, why: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
-    said = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
-    return unwritable("obligation_column_invalid", said, column=change.column)
+    problem = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
+    return unwritable("obligation_column_invalid", problem, column=change.column)

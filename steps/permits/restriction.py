@@ -76,18 +76,19 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = groups_for(first[0].column_names, permitted)
     changing = Changing(permitted, first[0].column_names, obligations)
-    read = {name for each in obligations for name in each.columns}
-    counting = sorted(read | {each.column for each in changing.conditions})
-    if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
+    group_columns = {name for obliged in obligations for name in obliged.columns}
+    counting = sorted(group_columns | {condition.column for condition in changing.conditions})
+    has_ordered_column = any(map(_is_ordered, first[0].schema))
+    if has_ordered_column or (counting and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
     if not counting:
-        return _in_batches(map(changing, chain(first, rest)), permitted, Groups([]))
+        return _restricted_in_batches(map(changing, chain(first, rest)), permitted, Groups([]))
     require_columns(first[0].column_names, obligations)
     del first, rest
     groups = counted(map(changing, source.read(counting)), obligations)
     groups.withheld[:0] = changing.withheld
-    return _in_batches(map(changing, source.read(None)), permitted, groups)
+    return _restricted_in_batches(map(changing, source.read(None)), permitted, groups)
 
 
 @shows_no_value
@@ -100,7 +101,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
         check_names(list(frame.columns), recorded=False)
         names = list(frame.columns)
         tested = (
-            obliged.column for obliged in changes_of_columns(names, permitted) if obliged.code in CONDITIONS
+            change.column for change in changes_of_columns(names, permitted) if change.code in CONDITIONS
         )
         wanted = {
             *permitted.allowed(names),
@@ -115,13 +116,14 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     changing = Changing(permitted, [*table.column_names, *dropped], obligations)
     table = changing(table)
     groups = counted([table], obligations)
-    table, gone = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
+    table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
-    return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
+    return Restricted(table, tuple(sorted(dropped + removed)), (*changing.withheld, *groups.withheld))
 
 
 @shows_no_value
 def _restricted_in_class(value: object, permitted: PermittedOutput) -> Restricted:
+    """Restrict a value and keep its class. If the permit takes nothing from it, it is returned as it is."""
     names = (columns_in(value) if permitted.columns else None) or []
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):
@@ -137,27 +139,33 @@ def _is_ordered(column: Any) -> bool:
     return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
 
 
-def _in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
+def _restricted_in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
+    """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
+
+    The source may have changed since, so the kept rows are counted again. A small group raises after the last batch.
+    """
     rest = iter(tables)
     head = next(rest)
-    example, gone = _within_columns(groups.without_persons(head.slice(0, 0)), permitted)
+    example, removed = _within_columns(groups.without_persons(head.slice(0, 0)), permitted)
     check_names(example.column_names)
 
-    def allowed() -> Iterator[Table]:
-        again = Groups(groups.obligations)
+    def permitted_batches() -> Iterator[Table]:
+        recount = Groups(groups.obligations)
         for table in chain([head], rest):
             kept = groups.kept(table)
-            again.add(kept)
+            recount.add(kept)
             yield _within_columns(groups.without_persons(kept), permitted)[0]
-        again.settle()
-        if again.withheld:
+        recount.settle()
+        if recount.withheld:
             raise unwritable(
                 "staged_rows_not_permitted",
                 "the table had other rows when it was read for the second time, so its groups are not known: collect it"
                 " before you return it",
             )
 
-    return Restricted(Batches(example.schema, allowed()), tuple(sorted(gone)), tuple(groups.withheld))
+    return Restricted(
+        Batches(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
+    )
 
 
 def _within_columns(
@@ -171,20 +179,25 @@ def _within_columns(
     Raises:
         UnwritableError: as `restricted`.
     """
-    gone: list[str] = []
+    removed: list[str] = []
     if permitted.columns or not permitted.all_columns:
         names = permitted.allowed(table.column_names)
-        gone = [name for name in table.column_names if name not in names]
+        removed = [name for name in table.column_names if name not in names]
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
-        require_flat(chain(nested_columns(table.schema), _json_with(table, [*dropped, *gone])), permitted)
+        require_flat(
+            chain(nested_columns(table.schema), _columns_with_json_keys(table, [*dropped, *removed])),
+            permitted,
+        )
     if replaces_class(permitted):
         replaced = replaced_names(table.column_names, permitted)
-        require_flat(chain(nested_columns(table.schema), _json_with(table, sorted(replaced))), permitted)
-    if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
+        require_flat(
+            chain(nested_columns(table.schema), _columns_with_json_keys(table, sorted(replaced))), permitted
+        )
+    if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
         table = without_attributes(_without_unused_values(table))
-    return table, gone
+    return table, removed
 
 
 def counted(tables: Iterable[Table], obligations: Sequence[Obliged]) -> Groups:
@@ -218,13 +231,13 @@ class Groups:
     @shows_no_value
     def add(self, table: Table) -> None:
         """Count the rows of a batch."""
-        for each in self._of(MIN_COUNT):
-            low, named = _too_low(table, each)
+        for obliged in self._obligations_with(MIN_COUNT):
+            low, low_numbers = _too_low(table, obliged)
             if low.any():
-                before = self._low.get(each.column, WithheldForm(MIN_COUNT, each.column, 0, []))
-                names = sorted({*before.values, *named})[:VALUES_MAX]
+                before = self._low.get(obliged.column, WithheldForm(MIN_COUNT, obliged.column, 0, []))
+                names = sorted({*before.values, *low_numbers})[:VALUES_MAX]
                 rows = before.rows + int(low.sum())
-                self._low[each.column] = WithheldForm(MIN_COUNT, each.column, rows, names)
+                self._low[obliged.column] = WithheldForm(MIN_COUNT, obliged.column, rows, names)
                 table = table.filter(pa.array(~low))
         columns = self._columns
         if not columns:
@@ -233,7 +246,7 @@ class Groups:
         ones = pa.array(np.ones(table.num_rows, dtype="int64"))
         names = list(map(str, range(len(values) + 1)))
         self._counts.append(_summed(pa.table([*values, ones], names=names)))
-        if sum(each.num_rows for each in self._counts) > self._counted_max:
+        if sum(counts.num_rows for counts in self._counts) > self._counted_max:
             self._counts = [_summed(pa.concat_tables(self._counts))]
             self._counted_max = GROUPS_TOGETHER + 2 * self._counts[0].num_rows
 
@@ -251,22 +264,26 @@ class Groups:
         if not kept.all():
             stay = table.filter(pa.array(kept))
             self._allowed = {column: pc.unique(stay.column(column)) for column in self._columns}
-            several = (obliged.grouping for obliged in self.obligations if obliged.further and stay.num_rows)
-            self._combinations = {columns: pc.unique(self._combined(stay, columns)) for columns in several}
+            groupings = (
+                obliged.grouping for obliged in self.obligations if obliged.further and stay.num_rows
+            )
+            self._combinations = {
+                columns: pc.unique(self._combination_keys(stay, columns)) for columns in groupings
+            }
 
     @shows_no_value
     def kept(self, table: Table) -> Table:
         """The rows of a batch that may stay."""
-        for each in self._of(MIN_COUNT):
-            low, _ = _too_low(table, each)
+        for obliged in self._obligations_with(MIN_COUNT):
+            low, _ = _too_low(table, obliged)
             table = table.filter(pa.array(~low)) if low.any() else table
         for column, values in self._allowed.items():
             table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
         for columns, values in self._combinations.items():
-            table = table.filter(pc.is_in(self._combined(table, columns), value_set=values))
+            table = table.filter(pc.is_in(self._combination_keys(table, columns), value_set=values))
         return table
 
-    def _combined(self, table: Table, columns: Sequence[str]) -> Any:
+    def _combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
         """A text for each row's values in some columns, from their places among the values that stay."""
         places = (pc.index_in(_group_values(table.column(name)), self._allowed[name]) for name in columns)
         return pc.binary_join_element_wise(*(place.cast(pa.string()) for place in places), " ")
@@ -277,28 +294,30 @@ class Groups:
 
     @property
     def _columns(self) -> list[str]:
-        return sorted({name for obliged in self._of(MIN_GROUP_ROWS) for name in obliged.grouping})
+        return sorted(
+            {name for obliged in self._obligations_with(MIN_GROUP_ROWS) for name in obliged.grouping}
+        )
 
-    def _of(self, code: str) -> list[Obliged]:
-        return [each for each in self.obligations if each.code == code]
+    def _obligations_with(self, code: str) -> list[Obliged]:
+        return [obliged for obliged in self.obligations if obliged.code == code]
 
 
 def _summed(table: Table) -> Table:
     """The rows of each group: the last column of the table is added up by all others."""
     *keys, rows = table.column_names
     try:
-        found = table.group_by(keys).aggregate([(rows, "sum")])
+        sums = table.group_by(keys).aggregate([(rows, "sum")])
     except pa.ArrowException:
         kinds = " and ".join(f"{with_article(str(table.schema.field(key).type))}" for key in keys)
         raise unwritable("obligation_column_invalid", f"rows cannot be grouped by {kinds}") from None
-    return found.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
+    return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 
-def _too_low(table: Table, each: Obliged) -> tuple[Any, list[str]]:
+def _too_low(table: Table, obliged: Obliged) -> tuple[Any, list[str]]:
     """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
-    numbers = numbers_in(table.column(each.column), each.column)
-    low = ~(numbers >= each.least)
-    return low, sorted({_text(value) for value in numbers[low].tolist()})[:VALUES_MAX]
+    numbers = numbers_in(table.column(obliged.column), obliged.column)
+    low = ~(numbers >= obliged.least)
+    return low, sorted({_label(value) for value in numbers[low].tolist()})[:VALUES_MAX]
 
 
 def _keep_large_groups(
@@ -312,23 +331,26 @@ def _keep_large_groups(
     Args:
         rows: how many rows each row of the table stands for.
     """
-    obliged = [each for each in obligations if each.code == MIN_GROUP_ROWS]
-    groups = {obligation.grouping: _group_codes(table, obligation.grouping) for obligation in obliged}
-    persons = {name: _codes(table.column(counted))[0] for name, counted in person_columns(obliged).items()}
-    taken: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
+    minimums = [obliged for obliged in obligations if obliged.code == MIN_GROUP_ROWS]
+    groups = {obliged.grouping: _group_codes(table, obliged.grouping) for obliged in minimums}
+    persons = {name: _value_codes(table.column(ids))[0] for name, ids in person_columns(minimums).items()}
+    withheld: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
     for _ in range(PASSES_MAX):
         before = int(kept.sum())
-        for each in obliged:
-            codes, values = groups[each.grouping]
-            here = kept & (codes >= 0)
-            if each.distinct:
-                here &= persons[each.distinct] >= 0
-                pairs = pc.unique(pa.array(codes[here] * len(kept) + persons[each.distinct][here])).to_numpy()
+        for obliged in minimums:
+            codes, values = groups[obliged.grouping]
+            countable = kept & (codes >= 0)
+            if obliged.distinct:
+                countable &= persons[obliged.distinct] >= 0
+                # Each pair of a group and a person becomes one number, so that a person counts once in a group.
+                pairs = pc.unique(
+                    pa.array(codes[countable] * len(kept) + persons[obliged.distinct][countable])
+                ).to_numpy()
                 counts = np.bincount(pairs // (len(kept) or 1), minlength=len(values) or 1)
             else:
-                counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)
-            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < each.least))
-            taken[each.grouping] |= small
+                counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
+            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < obliged.least))
+            withheld[obliged.grouping] |= small
             kept &= ~small
         if int(kept.sum()) == before:
             break
@@ -338,11 +360,11 @@ def _keep_large_groups(
         WithheldForm(
             MIN_GROUP_ROWS,
             ", ".join(columns),
-            int(rows[taken[columns]].sum()),
-            _named(codes[taken[columns]], values),
+            int(rows[withheld[columns]].sum()),
+            _group_labels(codes[withheld[columns]], values),
         )
         for columns, (codes, values) in groups.items()
-        if taken[columns].any()
+        if withheld[columns].any()
     ]
 
 
@@ -356,19 +378,19 @@ def numbers_in(column: Any, name: str) -> Any:
 
 def _group_codes(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
     """The groups by some columns: the index of each row's group, -1 if a value is missing, and the groups' values."""
-    codes, values = _codes(table.column(columns[-1]))
-    texts = [_text(value) for value in values.to_pylist()]
+    codes, values = _value_codes(table.column(columns[-1]))
+    texts = [_label(value) for value in values.to_pylist()]
     if len(columns) == 1:
         return codes, texts
     outer, labels = _group_codes(table, columns[:-1])
     pairs = pa.array(outer * len(texts) + codes, mask=(outer < 0) | (codes < 0))
-    codes, values = _codes(pa.chunked_array([pairs]))
+    codes, values = _value_codes(pa.chunked_array([pairs]))
     return codes, [
         f"{labels[pair // len(texts)]} / {texts[pair % len(texts)]}" for pair in values.to_pylist()
     ]
 
 
-def _codes(column: Any) -> tuple[Any, Any]:
+def _value_codes(column: Any) -> tuple[Any, Any]:
     """The index of each row's value, -1 for none, and the values in an array."""
     array = _group_values(column).combine_chunks()
     if pa.types.is_null(array.type):
@@ -391,12 +413,12 @@ def _group_values(column: Any) -> Any:
     return column
 
 
-def _named(codes: Any, values: list[str]) -> list[str]:
+def _group_labels(codes: Any, values: list[str]) -> list[str]:
     names: set[str] = {values[code] if code >= 0 else "null" for code in codes.tolist()}
     return sorted(names)[:VALUES_MAX]
 
 
-def _text(value: object) -> str:
+def _label(value: object) -> str:
     """A value for people: a whole number has no fraction, although missing values made it a float."""
     if isinstance(value, float) and math.isnan(value):
         return "null"
@@ -447,10 +469,12 @@ def nested_columns(schema: Any) -> Iterator[str]:
     return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
 
 
-def _json_with(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+def _columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
     """Yield the text columns whose JSON has a value under a withheld name. pandas loads a JSON column as text."""
+    if not withheld:
+        return
     field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
-    for name in table.column_names if withheld else ():
+    for name in table.column_names:
         if table.column(name).type not in TEXTS:
             continue
         if pc.any(pc.match_substring_regex(table.column(name).cast(pa.large_string()), field)).as_py():
@@ -458,7 +482,7 @@ def _json_with(table: Table, withheld: Sequence[str]) -> Iterator[str]:
 
 
 def _has_fields(kind: Any) -> bool:
-    """A map is a list of structures to Arrow. Its keys are values, and may name anything."""
+    """Whether a type has named fields. Maps count too: Arrow nests a structure in them, and keys may name anything."""
     is_json = getattr(kind, "extension_name", "") == "arrow.json"
     return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
 
@@ -468,4 +492,4 @@ def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
     stored = kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
     fields = (stored.field(index).type for index in range(stored.num_fields))
     inner = [kind.value_type] if pa.types.is_dictionary(kind) else fields
-    return test(kind) or any(_nests(each, test) for each in inner)
+    return test(kind) or any(_nests(inner_kind, test) for inner_kind in inner)

@@ -57,12 +57,12 @@ def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], bey
     Raises:
         UnwritableError: it is another value, or the permit asks for more.
     """
-    kind, gone = value.__class__, frozenset(beyond)
+    kind, unlisted = value.__class__, frozenset(beyond)
     if len(beyond) < len(names) and not withholds(permitted):
         if is_columnar(value):
-            return {name: cells for name, cells in value.items() if name not in gone}
+            return {name: cells for name, cells in value.items() if name not in unlisted}
         if kind is list and all(type(row) is dict for row in value):
-            return [{name: cell for name, cell in row.items() if str(name) not in gone} for row in value]
+            return [{name: cell for name, cell in row.items() if str(name) not in unlisted} for row in value]
     # The keys of a dict may be values.
     shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
     why = (
@@ -75,12 +75,16 @@ def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], bey
 
 
 def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
-    """A table in memory, and its permit. A relation gives only its columns, and rows of pandas get numbers."""
+    """Load a value into memory for restriction. Returns it with the permit to apply to it.
+
+    A relation gives only its columns. A frame of pandas gets a column of row numbers, which that permit allows.
+    """
     if is_relation(value):
         return value.limit(0), permitted
     if not isinstance(value, pd.DataFrame):
-        whole = value.collect() if is_query(value) else value.read_all() if is_reader(value) else value
-        return whole, permitted
+        if is_query(value):
+            return value.collect(), permitted
+        return (value.read_all() if is_reader(value) else value), permitted
     frame = pd.DataFrame(value)
     if all(isinstance(name, str) and name not in frame.columns for name in frame.index.names):
         # The levels of a named index count as columns.
@@ -100,86 +104,91 @@ def in_class_of(value: Any, whole: Any, table: Table, permitted: PermittedOutput
     if is_relation(value):
         return arranged(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
-        frame = _of_pandas(whole, table, permitted)
+        frame = _permitted_frame(whole, table, permitted)
         levels = [name for name in value.index.names if name in frame.columns]
         return _in_class(frame.set_index(levels) if levels else frame, value)
-    same = set(table.column_names) - replaced_names(table.column_names, permitted)
+    unchanged = set(table.column_names) - replaced_names(table.column_names, permitted)
     if isinstance(whole, pa.Table):
-        for field in (whole.schema.field(name) for name in same):
+        for field in (whole.schema.field(name) for name in unchanged):
             if field.type != table.schema.field(field.name).type and "dictionary" not in str(field.type):
                 column = table.column(field.name).cast(field.type)
                 table = table.set_column(table.column_names.index(field.name), field, column)
         return table.to_reader() if is_reader(value) else table
-    made: Any = in_kind(table, POLARS)
+    kept: Any = in_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")
     # The type of an Enum lists values, also those of rows that are left out.
-    kinds = {name: whole.schema[name] for name in same}
-    made = made.cast(
-        {n: kind for n, kind in kinds.items() if kind != polars.Enum or not _leaves_rows(permitted)}
+    kinds = {name: whole.schema[name] for name in unchanged}
+    kept = kept.cast(
+        {
+            name: kind
+            for name, kind in kinds.items()
+            if kind != polars.Enum or not _may_withhold_rows(permitted)
+        }
     )
-    return _in_class(made.lazy() if is_query(value) else made, value)
+    return _in_class(kept.lazy() if is_query(value) else kept, value)
 
 
-def _leaves_rows(permitted: PermittedOutput) -> bool:
-    return any(each.code not in REPLACEMENTS for each in permitted.obligations)
+def _may_withhold_rows(permitted: PermittedOutput) -> bool:
+    return any(term.code not in REPLACEMENTS for term in permitted.obligations)
 
 
-def _of_pandas(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
+def _permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
     """The permitted part of a data frame, from its own cells."""
     names = [name for name in table.column_names if name != _ROW]
-    made = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
+    kept = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
     replaced = replaced_names(list(frame.columns), permitted)
     hidden = [frame[name].dtype for name in frame.columns if name not in names or name in replaced]
     for name in names:
-        kind = made[name].dtype
+        kind = kept[name].dtype
         if name in replaced:
-            made[name] = _series(table, name, made[name])
+            kept[name] = _replaced_series(table, name, kept[name])
         elif isinstance(kind, pd.CategoricalDtype):
-            if _leaves_rows(permitted) or any(
-                isinstance(each, type(kind)) and each == kind for each in hidden
-            ):
-                made[name] = made[name].cat.remove_unused_categories()
+            # Unused categories could reveal the values of withheld rows, or of a hidden column with the same type.
+            shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden)
+            if _may_withhold_rows(permitted) or any(shares_type):
+                kept[name] = kept[name].cat.remove_unused_categories()
         elif isinstance(kind, pd.ArrowDtype) and pa.types.is_dictionary(kind.pyarrow_dtype):
-            made[name] = pd.arrays.ArrowExtensionArray(table.column(name))
-    made.attrs = {}
-    return made
+            kept[name] = pd.arrays.ArrowExtensionArray(table.column(name))
+    kept.attrs = {}
+    return kept
 
 
-def _series(table: Table, name: str, before: Any) -> Any:
+def _replaced_series(table: Table, name: str, before: Any) -> Any:
     """A replaced column. It keeps a type that only pandas has, if its values are still of that type."""
     series = pandas_frame(table.select([name]).replace_schema_metadata(None))[name]
-    is_own = pd.api.types.is_extension_array_dtype(before) and not isinstance(
+    has_pandas_type = pd.api.types.is_extension_array_dtype(before) and not isinstance(
         before.dtype, pd.CategoricalDtype
     )
     with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
         old, new = (
-            str(each.type).removeprefix("large_") for each in (pa.array(before[:0]), table.column(name))
+            str(cells.type).removeprefix("large_") for cells in (pa.array(before[:0]), table.column(name))
         )
-        if is_own and old == new:
+        if has_pandas_type and old == new:
             return series.astype(before.dtype)
     return series
 
 
-def _in_class(made: Any, value: object) -> Any:
+def _in_class(table: Any, value: object) -> Any:
     """A table in the class of another one, which may be a subclass of the project.
 
     Raises:
         UnwritableError: the class cannot be made from a table, or keeps attributes, which may hold withheld values.
     """
     kind: Any = type(value)
-    if type(made) is kind:
-        return made
-    if not any(getattr(value, name, None) is not None for name in getattr(kind, "_metadata", ())):
+    if type(table) is kind:
+        return table
+    has_metadata = any(getattr(value, name, None) is not None for name in getattr(kind, "_metadata", ()))
+    if not has_metadata:
         # The constructor is the project's own code.
         with contextlib.suppress(Exception):
-            again: object = kind(made)
-            lost = {name for name in vars(value) if name[0] != "_"}.difference(vars(again))
-            if again.__class__ is kind and not lost:
-                return again
+            rebuilt: object = kind(table)
+            lost = {name for name in vars(value) if name[0] != "_"}.difference(vars(rebuilt))
+            if rebuilt.__class__ is kind and not lost:
+                return rebuilt
     raise unwritable(
         NOT_ENFORCEABLE,
         f"Comity cannot make {with_article(kind.__name__)} with its attributes from the permitted part: return a plain"
-        f" {type(made).__name__}",
+        f" {type(table).__name__}",
     )
 
 
