@@ -12,7 +12,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import PermittedItem, permitted_classes, permitted_items
@@ -63,11 +63,20 @@ SIDECARS_CHARS: Final = 4 * 1_048_576
 """Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
 
 
-def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
-    """Record what was made under a start as promoted, and answer with the sidecar to lay beside it.
+class _Work(NamedTuple):
+    """The work on one asset that a start has begun."""
 
-    The versions in `also` are recorded with it, up to the first that cannot be. That one is refused, with its reason,
-    when it is sent by itself.
+    asset: str
+    start: VerifiedRecord[Start]
+    permit: VerifiedRecord[Permit]
+    intent: VerifiedRecord[Intent]
+
+
+def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
+    """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
+
+    The versions in `also` are recorded with it, up to the first that is refused. Send that version by itself to learn
+    the reason.
 
     Args:
         repeats: whether the request may have been answered before. If a version was recorded under its start then, the
@@ -79,51 +88,63 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
-    for one in (each for each in (form, *form.also) if each.seal):
-        # With the salt of another version, a permit for this one would get the key of that one.
-        if one.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(one.start, "start"), one.partition):
-            raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
-    (first, own), *others = _deciders(core, form)
-    forms = [replace(v, intent=own.hex()) if v.intent == form.intent else v for v in (form, *form.also)]
+    requested = (form, *form.also)
+    for output in requested:
+        _require_seal_of_start(output)
+    (first, first_intent), *others = _deciders(core, form)
+    forms = [
+        replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
+        for output in requested
+    ]
     twins: dict[Core, list[ActuationForm]] = {}
-    for each, its in others:
-        started = _starts(each, its, first, form)
-        twins[each] = [replace(v, intent=its.hex(), start=_start_of(started, v.partition)) for v in forms]
-    counts = (_count_recordable(each, listed, repeats=repeats) for each, listed in twins.items())
-    _require_salt(
-        {first: forms[0]} | {core: listed[0] for core, listed in twins.items()}, forms, repeats=repeats
-    )
-    made = _recorded(first, forms[: min(counts, default=len(forms))], repeats=repeats)
-    for each, listed in twins.items():
-        left = listed[: len(made)]
-        while left:
-            del left[: len(_recorded(each, left, repeats=repeats))]
-    return replace(made[0], also=made[1:])
+    for coalition, intent in others:
+        starts = _twin_starts(coalition, intent, first, form)
+        twins[coalition] = [
+            replace(output, intent=intent.hex(), start=_start_of(starts, output.partition))
+            for output in forms
+        ]
+    first_forms = {first: forms[0]} | {coalition: outputs[0] for coalition, outputs in twins.items()}
+    _require_salt(first_forms, forms, repeats=repeats)
+    counts = (_count_recordable(coalition, outputs, repeats=repeats) for coalition, outputs in twins.items())
+    answers = _record_in_coalition(first, forms[: min(counts, default=len(forms))], repeats=repeats)
+    for coalition, outputs in twins.items():
+        remaining = outputs[: len(answers)]
+        while remaining:
+            recorded = _record_in_coalition(coalition, remaining, repeats=repeats)
+            del remaining[: len(recorded)]
+    return replace(answers[0], also=answers[1:])
+
+
+def _require_seal_of_start(form: ActuationForm) -> None:
+    """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
+    if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
+        raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
 
 
 def _step_of(forms: Mapping[Core, ActuationForm | DiscardForm]) -> tuple[list[Permitted], str]:
     """The step of a request in each of its coalitions, and its asset. Raises: Refused: `start_unknown`."""
-    begun = {core: _begun(core, form) for core, form in forms.items()}
-    step = [(core, intent, permit) for core, (_, _, permit, intent) in begun.items()]
-    return step, next(iter(begun.values()))[0]
+    work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
+    step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
+    return step, next(iter(work_in.values())).asset
 
 
 def _require_salt(
-    first: Mapping[Core, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
+    first_forms: Mapping[Core, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
 ) -> None:
-    """Refuse versions of one asset with a plain digest that would give them away.
+    """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
 
     Args:
-        first: the request for the first of them, in each coalition.
+        first_forms: the request for the first version, in each coalition.
     """
     if all(form.salted or form.bound_by == "nothing" for form in forms):
         return
-    step, asset = _step_of(first)
+    step, asset = _step_of(first_forms)
     if not needs_salt(step, asset):
         return
     # Other reasons come first, and a request may have been answered before the rule held.
-    versions = _recordable(step[0][0], forms, repeats=repeats)
-    if any(version.held is None for version in versions):
+    first_coalition, _, _ = step[0]
+    candidates = _recordable(first_coalition, forms, repeats=repeats)
+    if any(candidate.recorded is None for candidate in candidates):
         raise Refused(
             "salt_needed",
             f"{asset} is sealed or under each_version, and its digest is not salted: members could confirm a guess",
@@ -135,45 +156,48 @@ def _deciders(core: Core, form: ActuationForm | DiscardForm) -> Linked:
     return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
 
 
-def _starts(
+def _twin_starts(
     core: Core, intent: bytes, first: Core, form: ActuationForm | DiscardForm
 ) -> list[VerifiedRecord[Start]]:
-    """The starts of an asset under an intent, by the run that has the start of a form. The newest comes first."""
-    named = first.holdings.get(id_in_form(form.start, "start"), Start)
-    if named is None:
+    """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
+    first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
+    if first_start is None:
         raise Refused("start_unknown", "no such start of this intent", 404)
-    starts, wanted = only(Start, reversed(work_on(core, intent))), (named.body.asset, named.body.run.run)
-    return [each for each in starts if (each.body.asset, each.body.run.run) == wanted]
+    starts = only(Start, reversed(work_on(core, intent)))
+    wanted = (first_start.body.asset, first_start.body.run.run)
+    return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
 
 
-def _start_of(started: Sequence[VerifiedRecord[Start]], partition: str) -> str:
+def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
     """The id of the newest start of a partition; an id that no record has if there is none."""
-    return next((each.id for each in started if each.body.covers(partition)), bytes(32)).hex()
+    return next((start.id for start in starts if start.body.covers(partition)), bytes(32)).hex()
 
 
-def _recorded(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[ActuationAnswer]:
+def _record_in_coalition(
+    core: Core, forms: Sequence[ActuationForm], *, repeats: bool
+) -> list[ActuationAnswer]:
     """Record versions in one coalition, as many as may be recorded and as one answer holds."""
-    versions = _recordable(core, forms, repeats=repeats)
-    made: list[ActuationAnswer] = []
+    candidates = _recordable(core, forms, repeats=repeats)
+    answers: list[ActuationAnswer] = []
     size = longest = 0
     with core.store.batch(durable=True):
-        while len(made) < len(versions) and size <= SIDECARS_CHARS:
+        while len(answers) < len(candidates) and size <= SIDECARS_CHARS:
             # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
             room = 1 + (SIDECARS_CHARS - size) // longest if longest else 1
-            some = versions[len(made) :][:room]
+            batch = candidates[len(answers) :][:room]
             try:
-                done = _promoted(core, some)
+                promoted = _promote(core, batch)
             except Refused:
-                if made:
+                if answers:
                     break
                 raise
-            made += done
-            size += sum(len(each.sidecar) for each in done)
-            longest = max(longest, *(len(each.sidecar) for each in done))
-            if len(done) < len(some):
+            answers += promoted
+            size += sum(len(answer.sidecar) for answer in promoted)
+            longest = max(longest, *(len(answer.sidecar) for answer in promoted))
+            if len(promoted) < len(batch):
                 break
     core.tell_news()
-    return made
+    return answers
 
 
 def _count_recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
@@ -182,15 +206,15 @@ def _count_recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bo
     Raises:
         Refused: as `actuate`.
     """
-    versions = _recordable(core, forms, repeats=repeats)
-    for count, each in enumerate(versions):
+    candidates = _recordable(core, forms, repeats=repeats)
+    for count, candidate in enumerate(candidates):
         try:
-            _actuation(core, each, "promoted")
+            _sign_actuation(core, candidate, "promoted")
         except Refused:
             if count:
                 return count
             raise
-    return len(versions)
+    return len(candidates)
 
 
 def record_twins(core: Core, forms: Sequence[ActuationForm]) -> None:
@@ -200,76 +224,78 @@ def record_twins(core: Core, forms: Sequence[ActuationForm]) -> None:
         Refused: `start_unknown`, or the content is not permitted.
     """
     with core.store.batch(durable=True):
-        _promoted(core, [_Version(form, *_begun(core, form)) for form in forms])
+        _promote(core, [_Candidate(form, *_work_of(core, form)) for form in forms])
 
 
 @dataclass(frozen=True, slots=True)
-class _Version:
-    """A version that may be recorded, and what it is made under. `held` is its record if it was recorded before."""
+class _Candidate:
+    """A version to record, with the fields of its `_Work`. `recorded` is its record from an earlier, equal request."""
 
     form: ActuationForm
     asset: str
     started: VerifiedRecord[Start]
     permit: VerifiedRecord[Permit]
     intent: VerifiedRecord[Intent]
-    held: VerifiedRecord[Actuation] | None = None
+    recorded: VerifiedRecord[Actuation] | None = None
 
 
-def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Version]:
+def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
     """The versions of a request, up to the first that may not be recorded.
 
     Raises:
         Refused: as `actuate`, for the first version.
     """
-    asset, _, permit, intent = _begun(core, forms[0])
+    asset, _, permit, intent = _work_of(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
         raise Refused("not_permitted", "a dry run is verified and discarded: it commits nothing")
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
         raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
-    is_sealed = any(each.group.asset == asset for each in sealed_outputs(core, intent.body, permit.body))
-    under = core.holdings.under(permit.id)
-    filled = promoted_partitions(under, permit.id, asset)
-    promoted = _own(core, under, "promoted") if repeats else ()
-    known = {(record.body.start, record.body.partition): record for record in promoted}
-    found: list[_Version] = []
-    # No record of others arrives during this call, so one look serves all versions.
-    looked = False
-    for each in forms:
+    needs_seal = any(output.group.asset == asset for output in sealed_outputs(core, intent.body, permit.body))
+    under_permit = core.holdings.under(permit.id)
+    filled = promoted_partitions(under_permit, permit.id, asset)
+    promoted = _own_actuations(core, under_permit, "promoted") if repeats else ()
+    by_start = {(record.body.start, record.body.partition): record for record in promoted}
+    candidates: list[_Candidate] = []
+    # No record of others arrives during this call, so one clearance serves all versions.
+    is_cleared = False
+    for form in forms:
         try:
-            begun = _begun(core, each)
-            if (begun[0], begun[2].id) != (asset, permit.id):
+            work = _work_of(core, form)
+            if (work.asset, work.permit.id) != (asset, permit.id):
                 break
-            held = known.get((begun[1].id, each.partition))
-            if held is None or not _is_same_version(each, held.body):
-                held = None
-                if each.partition in filled:
+            recorded = by_start.get((work.start.id, form.partition))
+            if recorded is None or not _is_same_version(form, recorded.body):
+                recorded = None
+                if form.partition in filled:
                     raise Refused("permit_used", "something was written under this permit already")
-                require_free_slot(core, intent, asset, each.partition)
-                if is_sealed and not each.seal:
+                require_free_slot(core, intent, asset, form.partition)
+                if needs_seal and not form.seal:
                     raise Refused("store_not_sealing", f"policy seals {asset}, and this version is in clear")
-                if not looked:
+                if not is_cleared:
                     clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
-                    looked = True
+                    is_cleared = True
         except Refused:
-            if found:
+            if candidates:
                 break
             raise
-        found.append(_Version(each, *begun, held))
-        filled.add(each.partition)
-    return found
+        candidates.append(_Candidate(form, *work, recorded))
+        filled.add(form.partition)
+    return candidates
 
 
-def _own(core: Core, records: Iterable[AnyRecord], outcome: str) -> list[VerifiedRecord[Actuation]]:
-    own = (each for each in only(Actuation, records) if each.member == core.identity.member)
-    return [each for each in own if each.header.outcome == outcome]
+def _own_actuations(
+    core: Core, records: Iterable[AnyRecord], outcome: str
+) -> list[VerifiedRecord[Actuation]]:
+    own = (version for version in only(Actuation, records) if version.member == core.identity.member)
+    return [version for version in own if version.header.outcome == outcome]
 
 
-def _is_same_version(form: ActuationForm | DiscardForm, made: Actuation) -> bool:
-    content = made.content
-    return (made.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
+def _is_same_version(form: ActuationForm | DiscardForm, version: Actuation) -> bool:
+    content = version.content
+    return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
 
 
-def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]:
+def _promote(core: Core, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
     """Record versions, up to the first whose content is not permitted. Everything else was checked before.
 
     Raises:
@@ -277,12 +303,12 @@ def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]
     """
     ids: list[bytes] = []
     written: list[SignedRecord] = []
-    for each in versions:
-        if each.held is not None:
-            ids.append(each.held.id)
+    for candidate in candidates:
+        if candidate.recorded is not None:
+            ids.append(candidate.recorded.id)
             continue
         try:
-            record = _actuation(core, each, "promoted")
+            record = _sign_actuation(core, candidate, "promoted")
         except Refused:
             if ids:
                 break
@@ -294,26 +320,30 @@ def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]
         raise Refused("actuation_unwritable", misfit(rejected[0][1]), 422)
     core.store.save_withheld(
         Withheld(
-            intent=each.intent.id,
-            asset=each.asset,
+            intent=candidate.intent.id,
+            asset=candidate.asset,
             obligation=entry.obligation,
             column=entry.column,
             rows=entry.rows,
-            values=() if entry.values and _has_sealed(core, each) else tuple(entry.values),
-            partition=each.form.partition,
+            values=() if entry.values and _has_sealed_data(core, candidate) else tuple(entry.values),
+            partition=candidate.form.partition,
         )
-        for each in versions[: len(ids)]
-        if each.held is None
-        for entry in each.form.withheld
+        for candidate in candidates[: len(ids)]
+        if candidate.recorded is None
+        for entry in candidate.form.withheld
     )
-    return [ActuationAnswer(actuation=i.hex(), sidecar=sidecar_for(core, i, own=True)) for i in ids]
+    return [
+        ActuationAnswer(actuation=version_id.hex(), sidecar=sidecar_for(core, version_id, own=True))
+        for version_id in ids
+    ]
 
 
-def _has_sealed(core: Core, version: _Version) -> bool:
+def _has_sealed_data(core: Core, candidate: _Candidate) -> bool:
     """Whether a version is sealed, or is made from sealed data."""
-    classes = permitted_classes(version.intent.body, version.permit.body.claims)
-    read = inputs_permitted(core, version.intent, (c for c in classes if c.group.asset == version.asset))
-    return bool(version.form.seal) or any(is_sealed(*each) for each in read)
+    classes = permitted_classes(candidate.intent.body, candidate.permit.body.claims)
+    outputs = (output for output in classes if output.group.asset == candidate.asset)
+    inputs = inputs_permitted(core, candidate.intent, outputs)
+    return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
 def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
@@ -325,24 +355,24 @@ def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardA
     Raises:
         Refused: `start_unknown`, `permit_used`, `actuation_unwritable`.
     """
-    (first, own), *others = _deciders(core, form)
-    forms = {first: replace(form, intent=own.hex())}
-    for each, its in others:
-        started = _start_of(_starts(each, its, first, form), form.partition)
-        forms[each] = replace(form, intent=its.hex(), start=started)
+    (first, first_intent), *others = _deciders(core, form)
+    forms = {first: replace(form, intent=first_intent.hex())}
+    for coalition, intent in others:
+        start_id = _start_of(_twin_starts(coalition, intent, first, form), form.partition)
+        forms[coalition] = replace(form, intent=intent.hex(), start=start_id)
     if salted := hides_discarded(*_step_of(forms)):
         # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
         salt = hmac.digest(
             first.identity.author.salt_key, encode(["discard", form.start, form.partition]), "sha256"
         )
         digest = salted_digest(id_in_form(form.digest, "digest").hex(), salt)
-        forms = {holder: replace(asked, digest=digest) for holder, asked in forms.items()}
+        forms = {coalition: replace(request, digest=digest) for coalition, request in forms.items()}
     records = {
-        holder: _discard_records(holder, asked, repeats=repeats, salted=salted)
-        for holder, asked in forms.items()
+        coalition: _discard_records(coalition, request, repeats=repeats, salted=salted)
+        for coalition, request in forms.items()
     }
-    stored = [_discarded(each, *signed) for each, signed in records.items()]
-    return stored[0]
+    answers = [_store_discard(coalition, *signed) for coalition, signed in records.items()]
+    return answers[0]
 
 
 def discard_twin(core: Core, form: DiscardForm, *, salted: bool) -> None:
@@ -351,14 +381,14 @@ def discard_twin(core: Core, form: DiscardForm, *, salted: bool) -> None:
     Raises:
         Refused: as `discard`.
     """
-    _discarded(core, *_discard_records(core, form, repeats=False, salted=salted))
+    _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
 
 
-def _discarded(core: Core, staged: SignedRecord, said: SignedRecord) -> DiscardAnswer:
-    admission = core.admit([staged, said], own=True, durable=True)
+def _store_discard(core: Core, staged: SignedRecord, verification: SignedRecord) -> DiscardAnswer:
+    admission = core.admit([staged, verification], own=True, durable=True)
     if admission.rejected:
         raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
-    return DiscardAnswer(actuation=staged.id.hex(), verification=said.id.hex())
+    return DiscardAnswer(actuation=staged.id.hex(), verification=verification.id.hex())
 
 
 def _discard_records(
@@ -369,19 +399,31 @@ def _discard_records(
     Raises:
         Refused: as `discard`.
     """
-    asset, started, permit, intent = _begun(core, form)
+    asset, started, permit, intent = _work_of(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
-    for record in _own(core, core.holdings.under(permit.id), "staged") if repeats else ():
-        is_same = record.body.start == started.id and _is_same_version(form, record.body)
-        if is_same and (verdicts := verdicts_on(core, record)):
-            return record.record, verdicts[0].record
-    described = form.digest, form.size, form.media_type, form.partition, form.rows
-    content = ActuationForm(form.intent, form.start, form.asset, *described, salted=salted)
-    staged = _actuation(core, _Version(content, asset, started, permit, intent), "staged")
+    if repeats:
+        for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
+            is_same = version.body.start == started.id and _is_same_version(form, version.body)
+            if not is_same:
+                continue
+            if verdicts := verdicts_on(core, version):
+                return version.record, verdicts[0].record
+    content = ActuationForm(
+        form.intent,
+        form.start,
+        form.asset,
+        form.digest,
+        form.size,
+        form.media_type,
+        form.partition,
+        form.rows,
+        salted=salted,
+    )
+    staged = _sign_actuation(core, _Candidate(content, asset, started, permit, intent), "staged")
     checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
     try:
-        failed = core.identity.author.write(
+        verification = core.identity.author.write(
             "verification",
             Verification(salt=NO_SALT, checks=checks),
             core.clock.now(),
@@ -391,13 +433,11 @@ def _discard_records(
         )
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("actuation_unwritable", misfit(exc), 422) from exc
-    return staged, failed
+    return staged, verification
 
 
-def _begun(
-    core: Core, form: ActuationForm | DiscardForm
-) -> tuple[str, VerifiedRecord[Start], VerifiedRecord[Permit], VerifiedRecord[Intent]]:
-    """The asset, the start, the permit and the intent of work that was begun.
+def _work_of(core: Core, form: ActuationForm | DiscardForm) -> _Work:
+    """Look up the start that a form names, and check that it is for the form's intent, asset and partition.
 
     Raises:
         Refused: `start_unknown`.
@@ -408,28 +448,33 @@ def _begun(
     if started is None or started.body.intent != intent_id:
         raise Refused("start_unknown", "no such start of this intent", 404)
     permit = core.holdings.get(started.body.permit, Permit)
-    asked = core.holdings.get(intent_id, Intent)
-    if permit is None or asked is None or started.body.asset != asset:
+    intent = core.holdings.get(intent_id, Intent)
+    if permit is None or intent is None or started.body.asset != asset:
         raise Refused("start_unknown", "the start is of another asset", 409)
     if not started.body.covers(form.partition):
         raise Refused("start_unknown", "the start is of another partition", 409)
-    return asset, started, permit, asked
+    return _Work(asset, started, permit, intent)
 
 
-def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
-    form, asset, permit, intent = version.form, version.asset, version.permit, version.intent
+def _sign_actuation(core: Core, candidate: _Candidate, outcome: str) -> SignedRecord:
+    """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
+
+    Raises:
+        Refused: the permit does not cover the version, or the record cannot be written.
+    """
+    form, asset, permit, intent = candidate.form, candidate.asset, candidate.permit, candidate.intent
     permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
     if permitted is None:
         raise Refused("not_permitted", f"the permit says nothing of {asset} {form.partition}".rstrip())
-    item, claim = permitted.item, permitted.claim
+    slot, claim = permitted.item, permitted.claim
     body = Actuation(
         salt=NO_SALT,
         intent=intent.id,
         permit=permit.id,
-        start=version.started.id,
+        start=candidate.started.id,
         asset=asset,
-        generation=item.generation,
-        attempt=version.started.body.attempt,
+        generation=slot.generation,
+        attempt=candidate.started.body.attempt,
         content=Content(
             digest=id_in_form(form.digest, "digest"),
             size=form.size,
@@ -442,9 +487,9 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         metering=Metering(
             authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
         ),
-        inputs=tuple(sorted({*permitted.inputs(), *_parents_made(core, permit.id, permitted)})),
+        inputs=tuple(sorted({*permitted.inputs(), *_parent_versions(core, permit.id, permitted)})),
         partition=form.partition,
-        previous=item.previous,
+        previous=slot.previous,
         subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
         pseudonym_keys=tuple(form.pseudonym_keys),
         signature=form.signature if claim.state.context_key else b"",
@@ -453,9 +498,9 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     if outcome == "promoted":
         require_within(body, permitted)
         _require_classes_kept(core, body, permitted, form.older_columns)
-    if (found := excess(body, core.holdings.edition)) is not None:
-        what = f"{found.count} {found.what} where the coalition's engines read {found.most}"
-        raise Refused("actuation_unwritable", what, 422)
+    if (exceeded := excess(body, core.holdings.edition)) is not None:
+        message = f"{exceeded.count} {exceeded.what} where the coalition's engines read {exceeded.most}"
+        raise Refused("actuation_unwritable", message, 422)
     try:
         record = core.identity.author.write(
             "actuation",
@@ -475,34 +520,34 @@ def _require_classes_kept(
     core: Core, body: Actuation, permitted: PermittedItem, older: Sequence[str]
 ) -> None:
     """Refuse a version whose older rows would lose a class. Columns that the policy lists have the policy's classes."""
-    before, governance = (
-        core.holdings.get(body.previous if older else None, Actuation),
-        core.holdings.governance(),
-    )
+    before = core.holdings.get(body.previous if older else None, Actuation)
+    governance = core.holdings.governance()
     if before is None or before.header.governance is None or governance is None:
         return
     rules = filter(None, (bundle.rule_for(body.asset) for bundle in governance.bundles))
     listed = {column_key(column.name) for rule in rules for column in rule.columns}
     names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
-    now = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
-    for name, labels in labels_of(
-        governance, before.header.governance.column_classes, names, of=body.asset
-    ).items():
-        for lost in sorted({given for given, _ in labels} - {given for given, _ in now[name]}):
-            text = f"the store keeps older values of the class {lost} in {column_as_written(name)!r}"
+    new_labels = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
+    old_labels = labels_of(governance, before.header.governance.column_classes, names, of=body.asset)
+    for name, labels in old_labels.items():
+        lost = {data_class for data_class, _ in labels} - {data_class for data_class, _ in new_labels[name]}
+        if lost:
+            text = f"the store keeps older values of the class {min(lost)} in {column_as_written(name)!r}"
             hint = (
                 "remove the older rows, or declare the column with its class in the definition or the policy"
             )
             raise Refused("older_rows_classed", text, hint=hint)
 
 
-def _parents_made(core: Core, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
+def _parent_versions(core: Core, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
     """The versions under the same permit that a version is made from."""
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
-    for made in only(Actuation, core.holdings.under(permit)) if parents else ():
-        is_parent = made.body.asset in parents and (not partition or made.body.partition in ("", partition))
-        if is_parent and made.header.outcome == "promoted":
-            yield made.id
+    if not parents:
+        return
+    for version in only(Actuation, core.holdings.under(permit)):
+        partition_fits = not partition or version.body.partition in ("", partition)
+        if version.body.asset in parents and partition_fits and version.header.outcome == "promoted":
+            yield version.id
 
 
 def _bound_by(core: Core, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:

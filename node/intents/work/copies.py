@@ -64,58 +64,62 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         Refused: `not_found`: this organization has made no such version; `form_invalid`; `governance_missing`.
     """
     core = core.coalitions.holder(actuation, core)
-    made, _ = _own_version(core, actuation)
+    version, _ = _own_version(core, actuation)
     is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
     if not is_known and not core.coalitions.are_several:
         raise Refused("form_invalid", f"member: {form.member!r:.80} is not a member of the coalition", 422)
-    request = copy_request(core, made, form.member, in_clear=form.copying and not form.sealed)
+    request = copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
     try:
-        answer = _leave(clear(request), copying=form.copying)
+        answer = _allow_copy(clear(request), copying=form.copying)
     except NotCleared as refusal:
         if refusal.code == OUT:
             raise
-        answer = _no_leave(request, refusal.unmet, copying=form.copying)
-    lacks, slot = merged(lack.lacking for lack in request.lacks), (made.body.asset, made.body.partition)
-    answer = replace(answer, approvals=sorted(lacks.needed), withheld=sorted(lacks.withheld))
-    if any(has_results(holder.holdings) for holder in core.coalitions):
-        kept = _kept(core, *slot, made.header.realm).digests
-        answer = replace(answer, kept=kept, each_version=bool(request.results))
-    previous = next((shared.body.previous for _, shared in sharing(core, made, form.member)), None)
+        answer = _refuse_copy(request, refusal.unmet, copying=form.copying)
+    lacking = merged(lack.lacking for lack in request.lacks)
+    answer = replace(answer, approvals=sorted(lacking.needed), withheld=sorted(lacking.withheld))
+    if any(has_results(coalition.holdings) for coalition in core.coalitions):
+        kept = _results_to_keep(core, version.body.asset, version.body.partition, version.header.realm)
+        answer = replace(answer, kept=kept.digests, each_version=bool(request.results))
+    previous = next((shared.body.previous for _, shared in sharing(core, version, form.member)), None)
     if form.copying and previous is not None:
+        # The store also learns whether the copy of the previous version is out of date.
         return replace(answer, old=old_version(core.coalitions.holder(previous, core), previous, EXCHANGE))
     return answer
 
 
-def _leave(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseAnswer:
+def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseAnswer:
     """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
     request = cleared.request
-    (version,), receiver = request.versions, request.receiver
-    ((core, made),) = sharing(*version, receiver)
-    record = released(core.holdings, made, receiver)
+    (requested,), receiver = request.versions, request.receiver
+    ((core, version),) = sharing(*requested, receiver)
+    record = released(core.holdings, version, receiver)
     if not copying:
         return ReleaseAnswer(True, record=record.hex() if record else "")
     _note_waiting(request)
-    forget_copies(core, made, receiver)
+    forget_copies(core, version, receiver)
     if record is None:
         approvals = (approval.id for twin in request.records for approval in approvals_of(*twin, receiver))
-        copy = release(core.identity.author, made, receiver, core.clock.now(), *approvals)
-        told = set(made.header.governance.owners if made.header.governance else ())
-        if any(has_results(holder.holdings) for holder in core.coalitions):
+        copy = release(core.identity.author, version, receiver, core.clock.now(), *approvals)
+        to_notify = set(version.header.governance.owners if version.header.governance else ())
+        if any(has_results(coalition.holdings) for coalition in core.coalitions):
             # A recipient reads the version that it got last, so it has to know of the copy.
-            told.update(lacking_for(core, made, receiver))
-        core.publish([copy], told & core.holdings.epoch.members.keys(), durable=bool(request.results))
+            to_notify.update(lacking_for(core, version, receiver))
+        core.publish([copy], to_notify & core.holdings.epoch.members.keys(), durable=bool(request.results))
         record = copy.id
-    return ReleaseAnswer(True, record=record.hex(), sidecar=sidecar_for(core, made.id))
+    return ReleaseAnswer(True, record=record.hex(), sidecar=sidecar_for(core, version.id))
 
 
-def _no_leave(request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, copying: bool) -> ReleaseAnswer:
-    ((core, made),) = request.versions
+def _refuse_copy(
+    request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, copying: bool
+) -> ReleaseAnswer:
+    """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted."""
+    ((core, version),) = request.versions
     records = [
-        released(holder.holdings, twin, request.receiver)
-        for holder, twin in sharing(core, made, request.receiver)
+        released(coalition.holdings, twin, request.receiver)
+        for coalition, twin in sharing(core, version, request.receiver)
     ]
     if copying:
-        note_held_back(core, made, request.receiver)
+        note_held_back(core, version, request.receiver)
     if copying and len(records) == 1 and not core.is_set_back:
         _note_waiting(request)
     record = next(filter(None, records), b"")
@@ -123,47 +127,51 @@ def _no_leave(request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, copy
 
 
 def _note_waiting(request: Request[Literal["copy"]]) -> None:
-    """Record that a store keeps a result: where its officer finds it, and where its recipient does.
+    """Record that a result waits in a store: in the coalitions that approve each version, and in the recipient's.
 
     The recipient's own coalition may have no `each_version`. By this record, its steps go on reading the last copy.
     """
     receiver = request.receiver
-    for version in request.results:
-        checking = [(core, made) for core, made, _, lacks in request.lacks if lacks.each_version]
-        for core, made in (*checking, *sharing(*version, receiver)):
-            if receiver not in recipients_waited_for(core.holdings, made):
-                waits = release(core.identity.author, made, receiver, core.clock.now(), claim=COPY_WAITS)
-                core.publish([waits], (), durable=True)
+    for result in request.results:
+        checking = [(lack.core, lack.made) for lack in request.lacks if lack.lacking.each_version]
+        for coalition, version in (*checking, *sharing(*result, receiver)):
+            if receiver not in recipients_waited_for(coalition.holdings, version):
+                waits = release(
+                    coalition.identity.author, version, receiver, coalition.clock.now(), claim=COPY_WAITS
+                )
+                coalition.publish([waits], (), durable=True)
 
 
 def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
     """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
-    found: list[KeptResults] = []
-    heads = ((each, head) for each in core.coalitions.present() for head in own_slots(each))
-    slots = {(head.asset, head.partition): (each, head.actuation) for each, head in heads}
-    for each, version in slots.values():
-        made = held_version(each, version)
-        found.append(
-            replace(
-                _kept(core, made.body.asset, made.body.partition, made.header.realm), version=version.hex()
-            )
-        )
+    partitions: list[KeptResults] = []
+    heads = ((coalition, head) for coalition in core.coalitions.present() for head in own_slots(coalition))
+    slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
+    for coalition, version_id in slots.values():
+        version = held_version(coalition, version_id)
+        kept = _results_to_keep(coalition, version.body.asset, version.body.partition, version.header.realm)
+        partitions.append(replace(kept, version=version_id.hex()))
         yield None
-    yield found
+    yield partitions
 
 
-def _kept(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
+def _results_to_keep(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
+    """The digests of one partition's results that a store has to keep, and the copies that are approved."""
     results = [
         result
-        for each in core.coalitions.present()
-        for head in each.store.heads(filed_as(asset, realm), partition, coalition=each.coalition)
-        for result in results_in(each, head)
-        if not result.reason and not out_of_date(each.holdings, result.made.id, core.clock.now())
+        for coalition in core.coalitions.present()
+        for head in coalition.store.heads(filed_as(asset, realm), partition, coalition=coalition.coalition)
+        for result in results_in(coalition, head)
+        if not result.reason and not out_of_date(coalition.holdings, result.made.id, core.clock.now())
     ]
-    results.sort(key=lambda each: -each.made.body.generation)
-    digests = {each.made.id: each.made.body.content.digest.hex() for each in results}
+    results.sort(key=lambda result: -result.made.body.generation)
+    digests = {result.made.id: result.made.body.content.digest.hex() for result in results}
     # A result of several coalitions is named once, by any of its ids.
-    ready = {(r.to, r.made.body.generation): r.made.id for r in results if r.state != "waiting"}
+    ready = {
+        (result.to, result.made.body.generation): result.made.id
+        for result in results
+        if result.state != "waiting"
+    }
     approved = [ApprovedCopy(to, version.hex(), digests[version]) for (to, _), version in ready.items()]
     return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
 
@@ -178,11 +186,11 @@ def require_store_with_copies(core: Core, intent: Intent, permit: Permit, asset:
     """
     if source_of(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return
-    policies = [each.policy for each in core.policies]
-    named = {name for each in policies for entry in each.releases for name in entry.recipients}
-    for item in permitted_items(intent, permit, asset, partition):
-        state = item.claim.state
-        if any(checks_versions(policies, state, member) for member in named - {core.identity.member}):
+    policies = [bundle.policy for bundle in core.policies]
+    recipients = {name for policy in policies for entry in policy.releases for name in entry.recipients}
+    for output in permitted_items(intent, permit, asset, partition):
+        state = output.claim.state
+        if any(checks_versions(policies, state, member) for member in recipients - {core.identity.member}):
             raise Refused(
                 "store_without_copies",
                 f"data of class {' and '.join(state.data_classes)} leave only after the approval of each version"
@@ -198,8 +206,8 @@ def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> 
     Raises:
         Refused: `not_found`: this organization has made no such version.
     """
-    made, state = _own_version(core.coalitions.holder(actuation, core), actuation)
-    asset = made.body.asset
+    version, state = _own_version(core.coalitions.holder(actuation, core), actuation)
+    asset = version.body.asset
     path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
     if form.wildcard:
         home.given_away.mkdir(mode=0o700, exist_ok=True)
@@ -211,10 +219,10 @@ def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> 
 
 
 def _own_version(core: Core, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
-    made = core.holdings.get(actuation)
-    state = made.header.governance if made is not None and made.member == core.identity.member else None
-    if not is_a(made, Actuation) or state is None:
-        kind = made.header.kind if made is not None else ""
+    record = core.holdings.get(actuation)
+    state = record.header.governance if record is not None and record.member == core.identity.member else None
+    if not is_a(record, Actuation) or state is None:
+        kind = record.header.kind if record is not None else ""
         missing = f"no version {actuation.hex()[:16]} of this organization is held here"
         raise not_found(actuation, kind, "a version of this organization", missing, "")
-    return made, state
+    return record, state

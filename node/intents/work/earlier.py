@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from comity.attestation.judgement.following import listing
+from comity.node.clearance.request import HeldVersion
 from comity.node.client.earlier_values import Earlier, Replaced, keys_compared, list_term
 from comity.node.client.forms import StepAnswer
 from comity.node.client.problems import Refused
@@ -16,7 +17,6 @@ from comity.node.core.core import Core
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in, named_here
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.intents.work.replacements import (
-    Held,
     Input,
     Tracer,
     by_input,
@@ -51,34 +51,36 @@ from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 
-def realm_of_keys(core: Core, asked: VerifiedRecord[Intent]) -> str:
-    """The realm whose keys a step gets. Work in a less harmful way has those of its credential."""
-    credential = core.holdings.get(asked.body.credential, Credential) if asked.header.realm in APART else None
-    return realm_under(credential.body) if credential is not None else asked.header.realm
+def realm_of_keys(core: Core, intent: VerifiedRecord[Intent]) -> str:
+    """The realm whose keys a step gets. Work that is kept `APART`, such as a dry run, uses its credential's realm."""
+    credential = (
+        core.holdings.get(intent.body.credential, Credential) if intent.header.realm in APART else None
+    )
+    return realm_under(credential.body) if credential is not None else intent.header.realm
 
 
 class StepValues:
-    """The values in the inputs of one step.
+    """Finds the columns in one step's inputs whose values were replaced, and compares their keys with the step's.
 
     Args:
-        core: holds the intent `asked`.
+        core: the coalition that holds `intent`.
         key_of: the id of the step's key of a kind, in hex; empty if the node has none.
     """
 
     def __init__(
-        self, core: Core, asked: VerifiedRecord[Intent], answer: StepAnswer, key_of: Callable[[str], str]
+        self, core: Core, intent: VerifiedRecord[Intent], answer: StepAnswer, key_of: Callable[[str], str]
     ) -> None:
-        self._core, self._asked, self._key_of = core, asked, key_of
+        self._core, self._intent, self._key_of = core, intent, key_of
         self._terms = {
-            each.asset: [Obligation(term.code, term.parameters) for term in each.obligations]
-            for each in answer.outputs
+            output.asset: [Obligation(term.code, term.parameters) for term in output.obligations]
+            for output in answer.outputs
         }
-        self._outputs, self._tracer = outputs_of(core, asked.id), Tracer(core)
+        self._outputs, self._tracer = outputs_of(core, intent.id), Tracer(core)
         self._step = Replaced(
-            FIXED, "", "", core.identity.member, asked.body.purpose, realm_of_keys(core, asked)
+            FIXED, "", "", core.identity.member, intent.body.purpose, realm_of_keys(core, intent)
         )
         self._inputs: dict[str, list[Input]] = {}
-        self._is_agents = asked.body.run.orchestrator == ORCHESTRATOR
+        self._is_agent_step = intent.body.run.orchestrator == ORCHESTRATOR
 
     def earlier(self) -> tuple[dict[str, Earlier], list[str]]:
         """The replacements in the inputs of each output, and warnings.
@@ -86,49 +88,65 @@ class StepValues:
         Raises:
             Refused: `pseudonyms_differ`; `table_unusable`: an agent must not read a table.
         """
-        found: dict[str, Earlier] = {}
+        if not self._may_matter():
+            return {}, []
+        by_output: dict[str, Earlier] = {}
         warnings: dict[str, None] = {}
-        run = self._asked.body.run
-        for asset in self._terms if self._may_matter() else ():
+        run = self._intent.body.run
+        is_adoption = (run.orchestrator, run.step) == ADOPTION
+        for asset in self._terms:
             if source_of(asset):
-                found[asset] = self._of_extract(asset)
+                by_output[asset] = self._of_extract(asset)
             # The runner sees the values of an agent's tables. An adoption reads the versions that it replaces.
-            elif not self._is_agents and (run.orchestrator, run.step) != ADOPTION:
-                seen, real = self._seen(asset, self._inputs_of(asset)), real_columns(self._inputs_of(asset))
-                refusal, warning = keys_compared(seen, is_step=True)
-                if refusal:
-                    raise Refused("pseudonyms_differ", refusal, 409)
+            elif not self._is_agent_step and not is_adoption:
+                by_output[asset], warning = self._of_table(asset)
                 warnings[warning] = None
-                # The record could not say whether such a column has pseudonyms of pseudonyms.
-                found[asset] = Earlier(
-                    [replace(e, column="") if e.cure and e.column in real else e for e in seen]
-                )
-        return {name: each for name, each in found.items() if each != Earlier()}, list(filter(None, warnings))
+        not_empty = {asset: earlier for asset, earlier in by_output.items() if earlier != Earlier()}
+        return not_empty, list(filter(None, warnings))
 
-    def of_list(self, core: Core, made: VerifiedRecord[Actuation]) -> list[Replaced]:
+    def _of_table(self, asset: str) -> tuple[Earlier, str]:
+        """The replacements in the inputs of an output that is not an extract, and a warning that may be empty."""
+        inputs = self._inputs_of(asset)
+        in_inputs, real = self._replacements_in(asset, inputs), real_columns(inputs)
+        refusal, warning = keys_compared(in_inputs, is_step=True)
+        if refusal:
+            raise Refused("pseudonyms_differ", refusal, 409)
+        # A column may have real values in one input, and pseudonyms of another key in a second. It loses its name,
+        # because the record could not say whether it has pseudonyms of pseudonyms.
+        followed = [
+            replace(replaced, column="") if replaced.cure and replaced.column in real else replaced
+            for replaced in in_inputs
+        ]
+        return Earlier(followed), warning
+
+    def of_list(self, core: Core, version: VerifiedRecord[Actuation]) -> list[Replaced]:
         """The pseudonyms that a list may have."""
-        return self._seen("", self._tracer.inputs([(core, made)], ()))
+        return self._replacements_in("", self._tracer.inputs([(core, version)], ()))
 
     def _may_matter(self) -> bool:
         """Whether the lineage has to be read. Most projects replace no values."""
-        terms = (term for some in self._terms.values() for term in some)
-        read = (made for each in self._outputs.values() for _, made in each.read.values())
+        terms = (term for obligations in self._terms.values() for term in obligations)
+        read = (version for output in self._outputs.values() for _, version in output.read.values())
         return (
-            self._is_agents
+            self._is_agent_step
             or any(term.code in VALUE_OBLIGATIONS for term in terms)
-            or any(made.body.pseudonym_keys for made in read)
-            or any(PSEUDONYM in each.policy.rules for core in self._core.coalitions for each in core.policies)
+            or any(version.body.pseudonym_keys for version in read)
+            or any(
+                PSEUDONYM in bundle.policy.rules
+                for coalition in self._core.coalitions
+                for bundle in coalition.policies
+            )
         )
 
     def _inputs_of(self, asset: str) -> list[Input]:
         if asset not in self._inputs:
-            wanted, terms = self._outputs[asset], self._terms.get(asset, ())
-            self._inputs[asset] = self._tracer.inputs(wanted.read.values(), terms)
-            self._inputs[asset] += [self._planned(each) for each in sorted(wanted.parents)]
+            output, terms = self._outputs[asset], self._terms.get(asset, ())
+            self._inputs[asset] = self._tracer.inputs(output.read.values(), terms)
+            self._inputs[asset] += [self._planned_input(parent) for parent in sorted(output.parents)]
         return self._inputs[asset]
 
-    def _planned(self, asset: str) -> Input:
-        """An output that the step makes first."""
+    def _planned_input(self, asset: str) -> Input:
+        """Another output of the same step, as the input that it will be once its permit is applied."""
         name, columns = named_here(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._inputs_of(asset) for column in table.columns}
         terms = list(by_name(self._terms.get(asset, ()), sorted(names)))
@@ -140,8 +158,8 @@ class StepValues:
         )
         return Input(name, columns, made_from(self._inputs_of(asset), columns or None, new))
 
-    def _read_lists(self, asset: str) -> dict[str, str]:
-        """The lists of an output: each with its generation, and without."""
+    def _lists_read(self, asset: str) -> dict[str, str]:
+        """The lists that an output reads. Maps each `list_term` with its generation to the term without it."""
         if asset not in self._terms:
             return {}
         terms = (
@@ -151,33 +169,35 @@ class StepValues:
         read = lists_applied(self._core, terms, list(self._outputs[asset].read.values()))
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
-    def _seen(self, asset: str, inputs: Iterable[Input]) -> list[Replaced]:
-        """Replacements, with what they mean for an output of this step."""
-        lists = self._read_lists(asset)
-        found = (
-            replace(each, lists=tuple(lists[name] for name in each.lists if name in lists))
-            for each in by_input(inputs)
+    def _replacements_in(self, asset: str, inputs: Iterable[Input]) -> list[Replaced]:
+        """The replacements in some inputs, compared with the step. Each keeps only the lists that `asset` reads too."""
+        lists = self._lists_read(asset)
+        narrowed = (
+            replace(replaced, lists=tuple(lists[name] for name in replaced.lists if name in lists))
+            for replaced in by_input(inputs)
         )
-        return sorted({self._judged(each, is_extract=bool(source_of(asset))) for each in found})
+        return sorted(
+            {self._compare_with_step(replaced, is_extract=bool(source_of(asset))) for replaced in narrowed}
+        )
 
-    def _judged(self, one: Replaced, *, is_extract: bool) -> Replaced:
+    def _compare_with_step(self, replaced: Replaced, *, is_extract: bool) -> Replaced:
+        """Note on pseudonyms whether they meet the step's obligation, and how to get those of the step's key."""
         step = self._step
-        if one.code != PSEUDONYM:
-            return one
-        is_own, has_key = one.writer == step.writer, self._key_of(one.kind) in one.keys
-        is_alike = (one.purpose, one.realm) == (step.purpose, step.realm) and not one.over
-        purpose = f" for the purpose {step.purpose}" * (one.purpose != step.purpose)
-        realm = f" in {step.realm}" * (step.realm not in (one.realm, PRODUCTION))
-        key = " under the same shared key" * (one.kind == SHARED and not is_own and is_alike)
-        cure = (
-            f"{'' if is_own else f'have {one.writer} '}materialize {one.remade()} again{purpose}{realm}{key}"
-        )
+        if replaced.code != PSEUDONYM:
+            return replaced
+        is_own, has_key = replaced.writer == step.writer, self._key_of(replaced.kind) in replaced.keys
+        is_alike = (replaced.purpose, replaced.realm) == (step.purpose, step.realm) and not replaced.over
+        purpose = f" for the purpose {step.purpose}" if replaced.purpose != step.purpose else ""
+        realm = f" in {step.realm}" if step.realm not in (replaced.realm, PRODUCTION) else ""
+        key = " under the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
+        writer = "" if is_own else f"have {replaced.writer} "
+        cure = f"{writer}materialize {replaced.remade()} again{purpose}{realm}{key}"
         # A partner's version for the same purpose has met the rule, although this node lacks the key.
         is_partners = is_extract and is_alike and not is_own
         return replace(
-            one,
+            replaced,
             stays=has_key or is_partners,
-            cure="" if has_key and not one.over else cure,
+            cure="" if has_key and not replaced.over else cure,
             is_own=is_own,
             is_stale=is_own and is_alike and not has_key,
         )
@@ -185,11 +205,13 @@ class StepValues:
     # Extracts
 
     def _of_extract(self, asset: str) -> Earlier:
+        """The replacements and the met conditions in the table of an extract. Raises: Refused: `table_unusable`."""
         source = source_of(asset)
-        versions = [each for (name, _), each in self._outputs[asset].read.items() if name == source]
+        versions = [version for (name, _), version in self._outputs[asset].read.items() if name == source]
         inputs, name = self._tracer.inputs(versions, ()), named_here(self._core, source)
         table, read = made_from(inputs, None, ()), self._outputs[asset].read.values()
-        if probed := table.probed or self._tracer.chosen_list(read, self._terms[asset], table):
+        probed = table.probed or self._tracer.chosen_list(read, self._terms[asset], table)
+        if probed:
             raise Refused(
                 "table_unusable",
                 f"{name} cannot be queried: an agent has chosen values of {probed}, and these got pseudonyms or were"
@@ -198,53 +220,72 @@ class StepValues:
                 "query its upstream tables",
             )
         met: dict[str, list[str]] = {}
-        for condition, column in sorted(self._met(asset, versions)):
+        for condition, column in sorted(self._conditions_met(asset, versions)):
             met.setdefault(condition, []).append(column)
-        return Earlier(self._seen(asset, inputs), met, table.by_agent)
+        return Earlier(self._replacements_in(asset, inputs), met, table.by_agent)
 
-    def _met(self, asset: str, versions: Sequence[Held]) -> Iterator[tuple[str, str]]:
+    def _conditions_met(self, asset: str, versions: Sequence[HeldVersion]) -> Iterator[tuple[str, str]]:
         """The conditions of an extract that all versions of its table have met, and that cannot be applied again.
 
         Raises:
             Refused: `table_unusable`: a list cannot be applied again, and a version has met an earlier one.
         """
-        newest = {short: whole for whole, short in self._read_lists(asset).items()}
-        for term in (each for each in self._terms[asset] if each.code in CONDITIONS):
+        newest = {
+            condition: with_generation for with_generation, condition in self._lists_read(asset).items()
+        }
+        for term in self._terms[asset]:
+            if term.code not in CONDITIONS:
+                continue
             is_list = term.code in LISTS
-            short = list_term(term.code, term.parameters.get("list")) if is_list else term.code
+            condition = list_term(term.code, term.parameters.get("list")) if is_list else term.code
             by_class = [f"class={term.parameters['class']}"] if "class" in term.parameters else []
             for column in by_class or [name.casefold() for name in columns_of(term.parameters)]:
-                states = [self._state(*each, short, column) for each in versions]
-                if all(newest.get(short, short) in applied and not is_there for applied, is_there in states):
-                    yield short, column
-                elif is_list and any(a and newest.get(short) not in a and not there for a, there in states):
+                states = [self._condition_state(*version, condition, column) for version in versions]
+                required = newest.get(condition, condition)
+                if all(required in applied and not is_testable for applied, is_testable in states):
+                    yield condition, column
+                    continue
+                untestable = (applied for applied, is_testable in states if applied and not is_testable)
+                has_older_list = is_list and any(
+                    newest.get(condition) not in applied for applied in untestable
+                )
+                if has_older_list:
                     name = named_here(self._core, source_of(asset))
                     listed = named_here(self._core, asset_id(self._core, str(term.parameters.get("list"))))
-                    said = (
+                    message = (
                         f"{name} cannot be queried: it was made with an earlier version of the list {listed}, and the"
                         f" newest cannot be applied to it any more: materialize {name} again"
                     )
-                    raise Refused("table_unusable", said, 409)
+                    raise Refused("table_unusable", message, 409)
 
-    def _state(
-        self, core: Core, made: VerifiedRecord[Actuation], short: str, column: str
+    def _condition_state(
+        self, core: Core, version: VerifiedRecord[Actuation], condition: str, column: str
     ) -> tuple[set[str], bool]:
-        """The forms in which a version has met a condition, and whether its column can be tested again."""
-        trace, terms = self._tracer.trace(core, made), obligations_of(core, made)
-        if applied := {each for each in trace.lists if each.rpartition(" ")[0] == short}:
+        """How a version has met a condition, and whether the column still has real values to test it again.
+
+        The set has a list's term with each generation that was applied, or the code of a flag. It is empty if the
+        version has not met the condition.
+        """
+        trace, terms = self._tracer.trace(core, version), obligations_of(core, version)
+        if applied := {list_name for list_name in trace.lists if list_name.rpartition(" ")[0] == condition}:
             return applied, False
-        pairs = lists_applied(core, terms, read_for(core, made)[0])
+        conditions = lists_applied(core, terms, read_for(core, version)[0])
         flags = (
             name for term in terms if term.code == WITHOUT_FLAGGED for name in columns_of(term.parameters)
         )
-        pairs |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
-        classed = listing(governance_in(core), made.body.asset)
-        keys = {key for label, some in classed.items() if f"class={label[0]}" == column for key in some}
+        conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
+        classed = listing(governance_in(core), version.body.asset)
+        keys = {
+            key
+            for label, column_keys in classed.items()
+            if f"class={label[0]}" == column
+            for key in column_keys
+        }
         applied = {
-            whole.strip()
-            for whole, name in pairs
-            if whole.rpartition(" ")[0] == short
+            with_generation.strip()
+            for with_generation, name in conditions
+            if with_generation.rpartition(" ")[0] == condition
             and (name == column or column_key(column_spelled(name)) in keys)
         }
-        real = columns_in(made.body.content.columns) - {each.column for each in trace.replaced}
+        real = columns_in(version.body.content.columns) - {replaced.column for replaced in trace.replaced}
         return applied, column in real

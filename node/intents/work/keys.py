@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 import structlog
@@ -71,7 +71,7 @@ log = structlog.get_logger("comity.node")
 
 
 @contextmanager
-def _sealing() -> Generator[None]:
+def _refusing_if_unready() -> Generator[None]:
     """Raises: Refused: `sealing_unready`: a secret is missing, or the library is too old."""
     try:
         yield
@@ -91,10 +91,10 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
     asset = asset_id(core, form.asset)
     permits = permits_of(core, id_in_form(form.intent, "intent"))
     sealed = [
-        each
-        for holder, intent, permit in permits
-        for each in sealed_outputs(holder, intent.body, permit.body)
-        if each.group.asset == asset
+        output
+        for coalition, intent, permit in permits
+        for output in sealed_outputs(coalition, intent.body, permit.body)
+        if output.group.asset == asset
     ]
     if not sealed:
         return starts.start(core, form, since)
@@ -105,16 +105,15 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
             hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a version of Comity that"
             " knows sealing",
         )
-    for holder in (each for each, _, _ in permits if not each.is_alone and governs(each, asset)):
-        if holder.holdings.edition < Edition.FOURTH:
-            said = (
-                f"policy seals {named_here(core, asset)}, and members of {holder.name} may not know sealing"
-            )
-            raise Refused("sealing_unready", said, hint=upgrade_hint(holder.name))
+    for coalition, _, _ in permits:
+        is_shared = not coalition.is_alone and governs(coalition, asset)
+        if is_shared and coalition.holdings.edition < Edition.FOURTH:
+            message = f"policy seals {named_here(core, asset)}, and members of {coalition.name} may not know sealing"
+            raise Refused("sealing_unready", message, hint=upgrade_hint(coalition.name))
     require_attested(sealed, recipient)
-    with _sealing():
+    with _refusing_if_unready():
         secret = sealing_secret(home)
-        wrap({}, recipient.key)
+        wrap({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
 
     def with_key(started: StartAnswer, partition: str) -> StartAnswer:
         heading = Heading(
@@ -130,7 +129,7 @@ def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAn
 
 
 def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_bytes: bool) -> Keys:
-    """The keys of own versions. Those that its permit has not got before are put on record first.
+    """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
 
     The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
     digest as its salt.
@@ -142,55 +141,61 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
     Raises:
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
     """
-    core, versions = cleared.request.core, [made for _, made in cleared.request.versions]
-    under = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
-    known = {
-        version for each in under if each.member == core.identity.member for version in each.body.versions
-    }
+    core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
+    releases = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
+    own_releases = (release for release in releases if release.member == core.identity.member)
+    recorded = {version_id for release in own_releases for version_id in release.body.versions}
     keys: Keys = {}
-    new: defaultdict[str, list[bytes]] = defaultdict(list)
-    files = {made.id: (made, not made.body.seal) for made in versions}
-    for made in versions if same_bytes else ():
-        others, in_place = _stand_ins(core, made)
-        files |= {each.id: (each, in_place or not each.body.seal) for each in (made, *others)}
-    with _sealing():
+    unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
+    # Each version, and whether its file may have been sealed in place.
+    files = {version.id: (version, not version.body.seal) for version in versions}
+    if same_bytes:
+        for version in versions:
+            others, in_place = _stand_ins(core, version)
+            files |= {equal.id: (equal, in_place or not equal.body.seal) for equal in (version, *others)}
+    with _refusing_if_unready():
         secrets = all_secrets(home)
-        for made, in_place in files.values():
-            body = made.body
-            seals = [
-                *filter(None, [body.seal]),
-                *(name + body.content.digest for name in secrets if in_place),
-            ]
-            for heading in (Heading(body.asset, seal, body.partition) for seal in seals):
+        for version, in_place in files.values():
+            body = version.body
+            seals = [body.seal] if body.seal else []
+            if in_place:
+                seals += [name + body.content.digest for name in secrets]
+            for seal in seals:
+                heading = Heading(body.asset, seal, body.partition)
                 keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
-            if seals and made.id not in known:
-                new[body.asset].append(made.id)
-    records = [
-        core.identity.author.write(
-            "share_release",
-            msgspec.structs.replace(giving, versions=tuple(some)),
-            core.clock.now(),
-            subject=(keys_subject(asset), *filter(None, [giving.permit])),
-        )
-        for asset, ids in new.items()
-        for some in _portions(ids)
-    ]
-    # The reader keeps the record too, so that a restored writer gets it back.
-    reader = [each.member for each in core.holdings.get_all([giving.permit], Permit)]
-    if core.publish(records, reader, durable=True).rejected:
-        raise Refused("key_refused", "the giving of the keys cannot be recorded")
+            if seals and version.id not in recorded:
+                unrecorded[body.asset].append(version.id)
+    _record_release(core, giving, unrecorded)
     return keys
 
 
-def _stand_ins(core: Core, made: Made) -> tuple[list[Made], bool]:
+def _record_release(core: Core, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
+    """Record on disk that the keys of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
+    records = [
+        core.identity.author.write(
+            "share_release",
+            msgspec.structs.replace(giving, versions=tuple(portion)),
+            core.clock.now(),
+            subject=(keys_subject(asset), *filter(None, [giving.permit])),
+        )
+        for asset, ids in by_asset.items()
+        for portion in _portions(ids)
+    ]
+    # The reader keeps the record too, so that a restored writer gets it back.
+    reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
+    if core.publish(records, reader, durable=True).rejected:
+        raise Refused("key_refused", "the giving of the keys cannot be recorded")
+
+
+def _stand_ins(core: Core, version: Made) -> tuple[list[Made], bool]:
     """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
 
-    A step can record any digest. So an earlier version that has ended is never reached through a later one.
+    A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
     """
-    same = with_same_bytes(core, made)
-    earlier = (other for other in same if other.body.generation < made.body.generation)
-    ended = [other for other in earlier if any(unmet_by(Request("read", core, [(core, other)])))]
-    return [other for other in same if other not in ended], not ended
+    same = with_same_bytes(core, version)
+    earlier = (other for other in same if other.body.generation < version.body.generation)
+    unreadable = [other for other in earlier if any(unmet_by(Request("read", core, [(core, other)])))]
+    return [other for other in same if other not in unreadable], not unreadable
 
 
 def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
@@ -198,16 +203,16 @@ def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
     return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
 
 
-def _wrapped(keys: Keys, recipient: bytes) -> bytes:
-    with _sealing():
+def _wrap_keys(keys: Keys, recipient: bytes) -> bytes:
+    with _refusing_if_unready():
         return wrap(keys, recipient)
 
 
-def _under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *, same_bytes: bool) -> bytes:
+def _give_under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *, same_bytes: bool) -> bytes:
     ((_, intent, permit),) = cleared.request.permits
-    _wrapped({}, recipient)
+    _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
-    return _wrapped(give(cleared, home, giving, same_bytes=same_bytes), recipient)
+    return _wrap_keys(give(cleared, home, giving, same_bytes=same_bytes), recipient)
 
 
 def _cleared_for_key(request: Request[KeyUse]) -> Cleared[KeyUse]:
@@ -221,20 +226,18 @@ def _cleared_for_key(request: Request[KeyUse]) -> Cleared[KeyUse]:
     except NotCleared as refusal:
         first = refusal.unmet[0]
         if first.remedy is Remedy.NEW_DECISION:
-            raise Refused(
-                "permit_expired" if refusal.code in _LAPSES else refusal.code, refusal.message
-            ) from None
+            code = "permit_expired" if refusal.code in _LAPSES else refusal.code
+            raise Refused(code, refusal.message) from None
         if not request.receiver and first.remedy is Remedy.OPERATOR:
             raise
         reason = reason_of(first)
         if request.receiver and first.core is not request.core:
             reason = "its writer's node holds it back. Ask its writer why"
-        raise Refused(
-            "key_refused", f"{first.asset or request.versions[0][1].body.asset} gets no key: {reason}"
-        ) from None
+        asset = first.asset or request.versions[0][1].body.asset
+        raise Refused("key_refused", f"{asset} gets no key: {reason}") from None
 
 
-def _renewing(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"]]:
+def _clear_or_renew(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"]]:
     """Clear the permits of an own step. If one has lapsed, the members are asked again."""
     try:
         return clear(request)
@@ -242,17 +245,26 @@ def _renewing(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"
         lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
         if not lapsed:
             raise
-        for holder, intent, _ in request.permits:
-            if any(unmet.core is holder for unmet in lapsed):
-                holder.ask_again(intent.id)
+        for coalition, intent, _ in request.permits:
+            if any(unmet.core is coalition for unmet in lapsed):
+                coalition.ask_again(intent.id)
         raise Refused("permit_expired", lapsed[0].cause.message) from None
 
 
 def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: str, intent: bytes) -> Keys:
+    """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
     del cleared
     data_keys.make_secret(home)
     heading = Heading(asset, bytes(SECRET_ID_BYTES) + intent)
     return {heading: heading.key(data_keys.derived_key(home, "values between ops"))}
+
+
+class KeyRequest(NamedTuple):
+    """A signed request for keys, to the member that wrote the versions."""
+
+    coalition: Core
+    writer: str
+    frame: AskKeysFrame
 
 
 @dataclass(slots=True)
@@ -260,9 +272,7 @@ class Wanted:
     """The wrapped keys of a step's own inputs, and the requests to other writers, each with its coalition."""
 
     wrapped: list[bytes] = field(default_factory=list[bytes])
-    requests: list[tuple[Core, str, AskKeysFrame]] = field(
-        default_factory=list[tuple[Core, str, AskKeysFrame]]
-    )
+    requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
 def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
@@ -280,50 +290,59 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
         raise Refused("not_permitted", "the intent has no permit")
     same_bytes = form.same_bytes_in is not None
     permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
-    in_force = _renewing(Request("own_key", core, permits=permits))
-    for held in permits:
-        holder, intent, permit = held
-        classes = [c for c in permitted_classes(intent.body, permit.body.claims) if c.group.asset in outputs]
+    in_force = _clear_or_renew(Request("own_key", core, permits=permits))
+    for step_permit in permits:
+        coalition, intent, permit = step_permit
+        classes = [
+            output
+            for output in permitted_classes(intent.body, permit.body.claims)
+            if output.group.asset in outputs
+        ]
         require_attested(classes, form.recipient)
         by_writer: defaultdict[tuple[Core, str], list[Made]] = defaultdict(list)
-        for keeper, made in inputs_permitted(holder, intent, classes):
-            if made.body.asset in assets and form.same_bytes_in in (None, made.body.partition):
-                by_writer[keeper, made.member].append(made)
-        for (keeper, writer), versions in by_writer.items():
+        for origin, version in inputs_permitted(coalition, intent, classes):
+            if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
+                by_writer[origin, version.member].append(version)
+        for (origin, writer), versions in by_writer.items():
             if writer == core.identity.member:
                 cleared = _cleared_for_key(
-                    Request("own_key", keeper, [(keeper, made) for made in versions], [held])
+                    Request("own_key", origin, [(origin, version) for version in versions], [step_permit])
                 )
-                wanted.wrapped.append(_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes))
-            elif keeper is holder:
+                wanted.wrapped.append(
+                    _give_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
+                )
+            elif origin is coalition:
                 # A partner's version that has crossed is an input in its own coalition, too.
-                frames = _requests(holder, permit, [each.id for each in versions], form)
-                wanted.requests += [(holder, writer, frame) for frame in frames]
+                frames = _key_requests(coalition, permit, [version.id for version in versions], form)
+                wanted.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
     if form.own:
         wanted.wrapped.append(
-            _wrapped(_key_between_ops(in_force, home, min(outputs), intent_id), form.recipient.key)
+            _wrap_keys(_key_between_ops(in_force, home, min(outputs), intent_id), form.recipient.key)
         )
     return wanted
 
 
-def _requests(
+def _key_requests(
     core: Core, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
 ) -> Iterator[AskKeysFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
     body, holdings, recipient = permit.body, core.holdings, form.recipient
-    relied = (each for ask in holdings.get_all([body.ask], Ask) for each in ask.body.relied)
-    held = [
-        each for i in (permit.id, body.intent, body.ask, *body.votes, *relied) if (each := holdings.get(i))
-    ]
-    above = (each for record in held if record.authority for each in authorities(holdings, record.authority))
-    records = within(
-        FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, {r.id: r.record for r in (*above, *held)}.values()
+    relied = (record_id for ask in holdings.get_all([body.ask], Ask) for record_id in ask.body.relied)
+    lookups = (
+        holdings.get(record_id) for record_id in (permit.id, body.intent, body.ask, *body.votes, *relied)
     )
+    decision = [record for record in lookups if record]
+    signers = (record.authority for record in decision if record.authority)
+    chains = (record for signer in signers for record in authorities(holdings, signer))
+    by_id = {record.id: record.record for record in (*chains, *decision)}
+    records = within(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
     signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
-    brought = tuple(each.encoded() for each in records)
-    rest = (recipient.key, signature, recipient.signature, brought, form.same_bytes_in is not None)
-    for some in _portions(versions):
-        yield AskKeysFrame(permit.id, tuple(some), *rest)
+    encoded = tuple(record.encoded() for record in records)
+    same_bytes = form.same_bytes_in is not None
+    for portion in _portions(versions):
+        yield AskKeysFrame(
+            permit.id, tuple(portion), recipient.key, signature, recipient.signature, encoded, same_bytes
+        )
 
 
 def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
@@ -338,6 +357,7 @@ def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | Probl
 
 
 def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
+    """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none."""
     permit = core.holdings.get(request.permit, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
     node = core.holdings.directory.find(permit.header) if permit is not None else None
@@ -347,23 +367,23 @@ def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
         raise Refused("key_refused", "the node that has the permit has not signed the request")
     classes = permitted_classes(intent.body, permit.body.claims)
     require_attested(classes, Recipient(request.recipient, request.attested))
-    inputs = {made.id: made for _, made in inputs_permitted(core, intent, classes)}
-    versions = [
-        inputs[i] for i in set(request.versions) if i in inputs and inputs[i].member == core.identity.member
-    ]
+    inputs = {version.id: version for _, version in inputs_permitted(core, intent, classes)}
+    requested = (inputs[version_id] for version_id in set(request.versions) if version_id in inputs)
+    versions = [version for version in requested if version.member == core.identity.member]
     if len(versions) < len(set(request.versions)):
         raise Refused("key_refused", "the permit does not name such a version of this writer as an input")
     same_bytes = request.same_bytes and len(versions) == 1
-    held = [HeldPermit(core, intent, permit)]
+    permits = [HeldPermit(core, intent, permit)]
     try:
         cleared = _cleared_for_key(
-            Request("partner_key", core, [(core, made) for made in versions], held, intent.member)
+            Request("partner_key", core, [(core, version) for version in versions], permits, intent.member)
         )
     except Refused as refusal:
-        for made in versions if refusal.code == "key_refused" else ():
-            note_held_back(core, made, intent.member)
+        if refusal.code == "key_refused":
+            for version in versions:
+                note_held_back(core, version, intent.member)
         raise
-    return _under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
+    return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
 def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
@@ -372,15 +392,15 @@ def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
     Raises:
         Refused: `not_found`, `key_refused`, `sealing_unready`.
     """
-    version = id_in_form(form.to_check, "to_check")
-    core = core.coalitions.holder(version, core)
-    made = held_version(core, version)
-    if made.member != core.identity.member:
+    version_id = id_in_form(form.to_check, "to_check")
+    core = core.coalitions.holder(version_id, core)
+    version = held_version(core, version_id)
+    if version.member != core.identity.member:
         raise Refused(
-            "key_refused", f"a check has no permit, so only {made.member} can check {made.body.asset}"
+            "key_refused", f"a check has no permit, so only {version.member} can check {version.body.asset}"
         )
-    cleared = _cleared_for_key(Request("check", core, [(core, made)]))
-    _wrapped({}, form.recipient.key)
+    cleared = _cleared_for_key(Request("check", core, [(core, version)]))
+    _wrap_keys({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
-    given = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
-    return _wrapped(given, form.recipient.key)
+    keys = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
+    return _wrap_keys(keys, form.recipient.key)

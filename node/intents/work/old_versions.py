@@ -34,22 +34,24 @@ def old_versions(core: Core, place: str, after: str) -> Iterator[list[OldVersion
 
     For the exchange, these are only the versions that may have a copy whose deletion is not on record.
     """
-    found: list[OldVersion] = []
-    named = {
-        version: each
-        for each in core.coalitions
-        for said in (*each.holdings.every(Verification), *each.holdings.every(Observation))
-        if says_out_of_date(said.body)
-        for version in said.header.subject
-        if place != EXCHANGE or version not in _WITHOUT_COPIES.get(each, ())
+    page: list[OldVersion] = []
+    coalition_of = {
+        version_id: coalition
+        for coalition in core.coalitions
+        for report in (*coalition.holdings.every(Verification), *coalition.holdings.every(Observation))
+        if says_out_of_date(report.body)
+        for version_id in report.header.subject
+        if place != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
     }
-    for number, version in enumerate(sorted(each for each in named if each.hex() > after), 1):
-        found += filter(None, [old_version(named[version], version, place)])
-        if len(found) == PAGE:
+    remaining = sorted(version_id for version_id in coalition_of if version_id.hex() > after)
+    for number, version_id in enumerate(remaining, 1):
+        if old := old_version(coalition_of[version_id], version_id, place):
+            page.append(old)
+        if len(page) == PAGE:
             break
         if number % PAGE == 0:
             yield None
-    yield found
+    yield page
 
 
 def last_withdrawal(core: Core) -> int:
@@ -63,35 +65,43 @@ def last_withdrawal(core: Core) -> int:
     return max((at for at in times if at <= core.clock.now()), default=0)
 
 
-def marked_and_missing(core: Core, held: set[bytes]) -> tuple[bytes, ...]:
-    """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `held`."""
-    marks = (each for each in core.holdings.every(Observation) if each.member != core.identity.member)
-    named = {version for each in marks if says_out_of_date(each.body) for version in each.header.subject}
-    held.update(each for each in named - held if core.holdings.get(each) is not None)
-    return tuple(sorted(named - held))
+def marked_and_missing(core: Core, present: set[bytes]) -> tuple[bytes, ...]:
+    """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
+    marks = (mark for mark in core.holdings.every(Observation) if mark.member != core.identity.member)
+    marked = {
+        version_id for mark in marks if says_out_of_date(mark.body) for version_id in mark.header.subject
+    }
+    present.update(version_id for version_id in marked - present if core.holdings.get(version_id) is not None)
+    return tuple(sorted(marked - present))
 
 
-def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
-    """A version as `old_versions` lists it; None if it does not."""
-    is_deleted = bool(deletions(core.holdings, version, core.identity.member, place))
-    if (is_deleted and place == EXCHANGE) or not out_of_date(core.holdings, version, core.clock.now()):
+def old_version(core: Core, version_id: bytes, place: str) -> OldVersion | None:
+    """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
+
+    For the exchange it is also None if the version was never copied, or if the copy's deletion is on record.
+    """
+    is_deleted = bool(deletions(core.holdings, version_id, core.identity.member, place))
+    if is_deleted and place == EXCHANGE:
         return None
-    made = held_version(core, version)
-    body, is_own = made.body, made.member == core.identity.member
-    copied = _copied_to(core, made) if is_own else ()
+    if not out_of_date(core.holdings, version_id, core.clock.now()):
+        return None
+    version = held_version(core, version_id)
+    body, is_own = version.body, version.member == core.identity.member
+    copied = _copied_to(core, version) if is_own else ()
     # A restore may have lost the record of a copy.
-    is_restored = any(not each.predates(made.record) for each in core.restored.read())
-    if not is_own or (place == EXCHANGE and not copied and not is_restored):
-        _WITHOUT_COPIES.setdefault(core, set()).add(version)
+    is_restored = any(not restore.predates(version.record) for restore in core.restored.read())
+    may_have_copy = bool(copied) or is_restored
+    if not is_own or (place == EXCHANGE and not may_have_copy):
+        _WITHOUT_COPIES.setdefault(core, set()).add(version_id)
         return None
-    is_governed = any(governs(each, body.asset) for each in core.coalitions.present())
-    may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, made))
+    is_governed = any(governs(coalition, body.asset) for coalition in core.coalitions.present())
+    may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
     digest = body.content.digest.hex()
     return OldVersion(
         body.asset,
         body.partition,
         body.generation,
-        version.hex(),
+        version_id.hex(),
         digest,
         is_deleted,
         may_be_replaced,
@@ -100,10 +110,12 @@ def old_version(core: Core, version: bytes, place: str) -> OldVersion | None:
     )
 
 
-def _copied_to(core: Core, made: VerifiedRecord[Actuation]) -> tuple[str, ...]:
+def _copied_to(core: Core, version: VerifiedRecord[Actuation]) -> tuple[str, ...]:
     """The recipients in the own records of copies of a version."""
-    records = ((core, made), *core.coalitions.twins(core, made))
-    return tuple(sorted({member for each, twin in records for member in recipients(each.holdings, twin)}))
+    records = ((core, version), *core.coalitions.twins(core, version))
+    return tuple(
+        sorted({member for coalition, twin in records for member in recipients(coalition.holdings, twin)})
+    )
 
 
 def record_deletion(core: Core, form: DeletionForm) -> DeletionAnswer:
@@ -112,17 +124,17 @@ def record_deletion(core: Core, form: DeletionForm) -> DeletionAnswer:
     Raises:
         Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.
     """
-    version, now = id_in_form(form.actuation, "actuation"), core.clock.now()
-    core = core.coalitions.holder(version, core)
-    made = held_version(core, version)
-    if made.member != core.identity.member or not out_of_date(core.holdings, version, now):
+    version_id, now = id_in_form(form.actuation, "actuation"), core.clock.now()
+    core = core.coalitions.holder(version_id, core)
+    version = held_version(core, version_id)
+    if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
         raise Refused("form_invalid", "actuation: it is not an own version that is out of date", 422)
     signed: list[str] = []
+    records_max = DELETIONS_MAX if form.files else 1
     # The version that stores ask about comes last, so that they ask again if the node stops in between.
-    for each, twin in (*core.coalitions.twins(core, made), (core, made)):
-        if len(deletions(each.holdings, twin.id, twin.member, form.place)) < (
-            DELETIONS_MAX if form.files else 1
-        ):
-            each.publish([said := deletion(each.identity.author, twin.id, form.place, form.files, now)])
-            signed.append(said.id.hex())
+    for coalition, twin in (*core.coalitions.twins(core, version), (core, version)):
+        if len(deletions(coalition.holdings, twin.id, twin.member, form.place)) < records_max:
+            record = deletion(coalition.identity.author, twin.id, form.place, form.files, now)
+            coalition.publish([record])
+            signed.append(record.id.hex())
     return DeletionAnswer(signed)

@@ -34,17 +34,21 @@ _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
-    """Raises: Refused: as `clear` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
+    """The pseudonym keys and lists that a step needs to apply its permit, and the replacements in its inputs.
+
+    Raises:
+        Refused: as `clear` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`.
+    """
     core = core.coalitions.holder(intent, core)
-    answer, asked = decisions.answer(core, intent), core.holdings.get(intent, Intent)
-    if answer.outcome not in PERMITTED or asked is None:
+    answer, intent_record = decisions.answer(core, intent), core.holdings.get(intent, Intent)
+    if answer.outcome not in PERMITTED or intent_record is None:
         raise Refused("not_permitted", "the intent has no permit")
     terms = [term for output in answer.outputs for term in output.obligations]
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
     lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
     if any(period_of(term.code, term.parameters) is not None for term in terms):
-        for each, _ in together(core, intent):
-            require_periods_known(each)
+        for coalition, _ in together(core, intent):
+            require_periods_known(coalition)
     # An answer without keys and lists only says what was replaced in the inputs.
     cleared = clear(Request("values", core, permits=permits_of(core, intent))) if kinds or lists else None
     if OWN in kinds:
@@ -53,87 +57,105 @@ def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
     @cache
     def key_of(kind: str) -> str:
         with contextlib.suppress(Refused, ConfigError):
-            return key_id(_key(core, home, asked, kind)).hex()
+            return key_id(_pseudonym_key(core, home, intent_record, kind)).hex()
         return ""
 
-    step = StepValues(core, asked, answer, key_of)
+    step = StepValues(core, intent_record, answer, key_of)
     values = PermitValues({}, {}, *step.earlier())
     if cleared is None:
         return values
     for kind in sorted(kinds):
-        if key_of(kind) or not _is_met(values, answer, kind):
-            values.keys[kind] = _given_key(cleared, home, asked, kind)
+        if key_of(kind) or not _has_pseudonyms_already(values, answer, kind):
+            values.keys[kind] = _cleared_key(cleared, home, intent_record, kind)
     for name in sorted(lists):
         leaves_out = any((term.code, term.parameters.get("list")) == (WITHOUT_LISTED, name) for term in terms)
-        values.lists[name] = _list(cleared, home, step, intent, name, in_any_spelling=leaves_out)
+        values.lists[name] = _listed_values(cleared, home, step, intent, name, in_any_spelling=leaves_out)
     return values
 
 
-def _given_key(
-    cleared: Cleared[Literal["values"]], home: Home, asked: VerifiedRecord[Intent], kind: str
+def _cleared_key(
+    cleared: Cleared[Literal["values"]], home: Home, intent: VerifiedRecord[Intent], kind: str
 ) -> bytes:
-    return _key(cleared.request.core, home, asked, kind)
+    """A key that leaves the node, which needs clearance. The id of a key does not."""
+    return _pseudonym_key(cleared.request.core, home, intent, kind)
 
 
-def _is_met(found: PermitValues, answer: StepAnswer, kind: str) -> bool:
+def _has_pseudonyms_already(values: PermitValues, answer: StepAnswer, kind: str) -> bool:
     """Whether only extracts ask for a kind of key, and their tables have such pseudonyms already."""
-    asking = {
-        output.asset
-        for output in answer.outputs
-        if any(
-            (term.code, term.parameters.get("key", OWN)) == (PSEUDONYM, kind) for term in output.obligations
-        )
-    }
-    return all(
-        source_of(asset) and any(each.stays and each.kind == kind for each in found.of(asset).replaced())
-        for asset in asking
-    )
+    for output in answer.outputs:
+        kinds = (term.parameters.get("key", OWN) for term in output.obligations if term.code == PSEUDONYM)
+        if kind not in kinds:
+            continue
+        if not source_of(output.asset):
+            return False
+        if not any(
+            replaced.stays and replaced.kind == kind for replaced in values.of(output.asset).replaced()
+        ):
+            return False
+    return True
 
 
-def _key(core: Core, home: Home, asked: VerifiedRecord[Intent], kind: str) -> bytes:
-    purpose = asked.body.purpose
+def _pseudonym_key(core: Core, home: Home, intent: VerifiedRecord[Intent], kind: str) -> bytes:
+    purpose = intent.body.purpose
     key = (
-        _shared(core, home, asked) if kind == SHARED else data_keys.derived_key(home, f"pseudonym {purpose}")
+        _shared_key(core, home, intent)
+        if kind == SHARED
+        else data_keys.derived_key(home, f"pseudonym {purpose}")
     )
-    return data_keys.in_realm(key, realm_of_keys(core, asked))
+    return data_keys.in_realm(key, realm_of_keys(core, intent))
 
 
-def _shared(core: Core, home: Home, asked: VerifiedRecord[Intent]) -> bytes:
-    """The key that is shared in the coalitions of a step. Those with partners count, if their rules ask for one."""
-    purpose = asked.body.purpose
-    deciding = [each for each, _ in together(core, asked.id)]
-    partners = [each for each in deciding if not each.is_alone]
-    asking = [c for c in partners if any(_SHARES.search(b.policy.rules) for b in governance_in(c).bundles)]
-    keys = {c: data_keys.shared_key(home, purpose, _with_earlier(c)) for c in asking or partners or deciding}
+def _shared_key(core: Core, home: Home, intent: VerifiedRecord[Intent]) -> bytes:
+    """The shared key for a step's purpose.
+
+    The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
+    from all those with partners, or else from the own ones.
+
+    Raises:
+        Refused: `key_not_shared`: one of these coalitions has no key, or their keys differ.
+    """
+    purpose = intent.body.purpose
+    deciding = [coalition for coalition, _ in together(core, intent.id)]
+    partners = [coalition for coalition in deciding if not coalition.is_alone]
+    asking = [coalition for coalition in partners if _asks_for_shared_key(coalition)]
+    keys = {
+        coalition: data_keys.shared_key(home, purpose, _with_predecessors(coalition))
+        for coalition in asking or partners or deciding
+    }
     if not partners:
-        keys = {each: key or data_keys.shared_key(home, purpose) for each, key in keys.items()}
-    for each in (each for each, key in keys.items() if key is None):
-        named = f" --coalition {word(each.name)}" * core.coalitions.are_several
+        keys = {coalition: key or data_keys.shared_key(home, purpose) for coalition, key in keys.items()}
+    keyless = next((coalition for coalition, key in keys.items() if key is None), None)
+    if keyless is not None:
+        option = f" --coalition {word(keyless.name)}" if core.coalitions.are_several else ""
         hint = (
-            f"one owner runs `comity key share {purpose} --out FILE{named}`, and the others"
-            f" `comity key take FILE{named}`"
+            f"one owner runs `comity key share {purpose} --out FILE{option}`, and the others"
+            f" `comity key take FILE{option}`"
         )
-        said = f"this node has no shared key for the purpose {purpose} in the coalition {each.name}"
-        raise Refused("key_not_shared", said, 409, hint)
+        message = f"this node has no shared key for the purpose {purpose} in the coalition {keyless.name}"
+        raise Refused("key_not_shared", message, 409, hint)
     first, *others = set(filter(None, keys.values()))
     if others:
-        names = " and ".join(each.name for each in keys)
-        said = f"the coalitions {names} decide on the step, and each has its own shared key for {purpose}"
+        names = " and ".join(coalition.name for coalition in keys)
+        message = f"the coalitions {names} decide on the step, and each has its own shared key for {purpose}"
         raise Refused(
-            "key_not_shared", said, 409, "materialize the tables of each coalition in a step of their own"
+            "key_not_shared", message, 409, "materialize the tables of each coalition in a step of their own"
         )
     return first
 
 
-def _with_earlier(core: Core) -> Iterator[bytes]:
+def _asks_for_shared_key(core: Core) -> bool:
+    return any(_SHARES.search(bundle.policy.rules) for bundle in governance_in(core).bundles)
+
+
+def _with_predecessors(core: Core) -> Iterator[bytes]:
     """The id of a coalition, and of those whose place it has taken."""
     yield core.coalition
-    for each in core.coalitions.beside(core):
-        if core.coalitions.successor_of(each) is core:
-            yield from _with_earlier(each)
+    for coalition in core.coalitions.beside(core):
+        if core.coalitions.successor_of(coalition) is core:
+            yield from _with_predecessors(coalition)
 
 
-def _list(
+def _listed_values(
     cleared: Cleared[Literal["values"]],
     home: Home,
     step: StepValues,
@@ -142,15 +164,17 @@ def _list(
     *,
     in_any_spelling: bool,
 ) -> ListedValues:
-    held = list_read(cleared.request.core, intent, name)
-    if held is None:
+    """The hashed subjects in the version of a list that the step reads. Raises: Refused: `list_unusable`."""
+    list_version = list_read(cleared.request.core, intent, name)
+    if list_version is None:
         hint = "a list is a governed asset of this organization without partitions, which another step materializes"
         raise Refused("list_unusable", f"the step reads no version of the list {name}", 409, hint)
     hint = f'give the asset metadata={{"comity/subject": "COLUMN"}}, or subject=..., and make {name} again'
-    if (index := held[1].body.subjects) is None:
+    coalition, version = list_version
+    if (index := version.body.subjects) is None:
         raise Refused("list_unusable", f"the list {name} has no index of subjects", 409, hint)
     try:
         listed = subject_indexes.listed(home, index, in_any_spelling=in_any_spelling)
     except ConfigError as exc:
         raise Refused("list_unusable", f"the list {name}: {exc}: materialize {name} again", 409) from exc
-    return replace(listed, pseudonyms=step.of_list(*held)) if listed.has_pseudonyms else listed
+    return replace(listed, pseudonyms=step.of_list(coalition, version)) if listed.has_pseudonyms else listed

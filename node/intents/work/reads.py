@@ -35,14 +35,14 @@ def read(core: Core, form: ReadForm) -> ReadAnswer:
     asset = asset_id(core, form.asset)
     digest = id_in_form(form.digest, "digest")
     try:
-        pointed = admit_sidecar(core, form.sidecar)
+        sidecar_version = admit_sidecar(core, form.sidecar)
     except DecodeError as exc:
         return _not_admitted("sidecar_unreadable", detail=str(exc)[:200])
-    wanted = _wanted(core, form, asset, pointed)
+    wanted = _version_to_read(core, form, asset, sidecar_version)
     if not wanted:
         return _not_admitted("lineage_missing", asset=asset)
-    held = {holder: holder.holdings.get(wanted[holder], Actuation) for holder in wanted}
-    versions = [(holder, made) for holder, made in held.items() if made is not None]
+    records = {coalition: coalition.holdings.get(wanted[coalition], Actuation) for coalition in wanted}
+    versions = [(coalition, version) for coalition, version in records.items() if version is not None]
     if len(versions) < len(wanted):
         return _not_admitted("lineage_missing", asset=asset)
     # The bridge gets the id that partners know.
@@ -53,34 +53,40 @@ def read(core: Core, form: ReadForm) -> ReadAnswer:
         if unmet.code == OUT:
             raise
         return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[unmet.unmet[0].cause])
-    answers = list(_verified(cleared, form, digest, pointed))
-    if refusal := next((each for each in answers if not each.admitted), None):
+    answers = list(_verify_bytes(cleared, form, digest, sidecar_version))
+    if refusal := next((answer for answer in answers if not answer.admitted), None):
         return refusal
     unrecorded = [
-        each.name for each in core.coalitions.present() if each not in wanted and governs(each, asset)
+        coalition.name
+        for coalition in core.coalitions.present()
+        if coalition not in wanted and governs(coalition, asset)
     ]
     return replace(answers[0], unrecorded_in=unrecorded)
 
 
-def _wanted(core: Core, form: ReadForm, asset: str, pointed: bytes | None) -> dict[Core, bytes]:
+def _version_to_read(
+    core: Core, form: ReadForm, asset: str, sidecar_version: bytes | None
+) -> dict[Core, bytes]:
     """The version that has to be read, by its id in each coalition that has a record of it.
 
     That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
     """
     linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
-    intents = {
-        each: pursuit.intent for each, own in linked if (pursuit := each.requester.pursuit(own)) is not None
-    }
+    intents: dict[Core, VerifiedRecord[Intent]] = {}
+    for coalition, intent_id in linked:
+        pursuit = coalition.requester.pursuit(intent_id)
+        if pursuit is not None:
+            intents[coalition] = pursuit.intent
     if intents:
         return _decided_on(intents, asset, form.partition)
     newest = newest_heads(core.coalitions, asset, form.partition, read_in(core, form))
-    if newest or pointed is None:
+    if newest or sidecar_version is None:
         return newest
-    for each in core.coalitions.present():
-        governance = each.holdings.governance()
+    for coalition in core.coalitions.present():
+        governance = coalition.holdings.governance()
         if governance is None or governance.governs(asset):
-            return {each: pointed}
-    return {core: pointed}
+            return {coalition: sidecar_version}
+    return {core: sidecar_version}
 
 
 def _decided_on(
@@ -88,52 +94,64 @@ def _decided_on(
 ) -> dict[Core, bytes]:
     """The version of an input that the intents of a step name, or that has crossed into one of them."""
     wanted: dict[Core, bytes] = {}
-    for core, intent in intents.items():
-        if (named := _read_by(core, intent.body, asset, partition)) is not None:
-            wanted[core] = named
-        for slot in (slot for slots in crossed_by(core, intent.id).values() for slot in slots):
-            if slot[1:3] == (asset, partition):
-                wanted = {holder: made.id for holder, made in core.coalitions.versions_in(slot)} | wanted
+    for coalition, intent in intents.items():
+        if (version_id := _input_version(coalition, intent.body, asset, partition)) is not None:
+            wanted[coalition] = version_id
+        for slot in (slot for slots in crossed_by(coalition, intent.id).values() for slot in slots):
+            _, crossed_asset, crossed_partition, _ = slot
+            if (crossed_asset, crossed_partition) == (asset, partition):
+                crossed = {origin: version.id for origin, version in coalition.coalitions.versions_in(slot)}
+                wanted = crossed | wanted
     return wanted
 
 
-def _verified(
-    cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, pointed: bytes | None
+def _verify_bytes(
+    cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, sidecar_version: bytes | None
 ) -> Iterator[ReadAnswer]:
-    """For each coalition: whether its record of the version says that the bytes were made."""
-    for core, made in cleared.request.versions:
-        yield _compared(core, form, digest, made, pointed)
+    """For each coalition: whether the bytes match its record of the version."""
+    for coalition, version in cleared.request.versions:
+        yield _compare_with_record(coalition, form, digest, version, sidecar_version)
 
 
-def _compared(
-    core: Core, form: ReadForm, digest: bytes, actuation: VerifiedRecord[Actuation], pointed: bytes | None
+def _compare_with_record(
+    core: Core,
+    form: ReadForm,
+    digest: bytes,
+    version: VerifiedRecord[Actuation],
+    sidecar_version: bytes | None,
 ) -> ReadAnswer:
-    asset, wanted = asset_id(core, form.asset), actuation.id
-    if (actuation.body.asset, actuation.body.partition) != (asset, form.partition):
-        return _of_another(actuation.body, asset, form.partition)
-    content = actuation.body.content
+    """Admit bytes with the recorded slot, digest and size. If no digest binds the version, the slot is enough."""
+    asset, wanted = asset_id(core, form.asset), version.id
+    if (version.body.asset, version.body.partition) != (asset, form.partition):
+        return _of_another_slot(version.body, asset, form.partition)
+    content = version.body.content
     if content.salted and not form.knows_salts:
         message = (
             f"{asset} has a salted digest, which this step cannot verify: upgrade Comity in its environment"
         )
         return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
     if content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size):
-        changed, keys = _changed(core, form, actuation, pointed), list(actuation.body.pseudonym_keys)
+        changed = _explain_mismatch(core, form, version, sidecar_version)
+        keys = list(version.body.pseudonym_keys)
         return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
-    own = actuation.member == core.identity.member and not form.sidecar
+    needs_sidecar = version.member == core.identity.member and not form.sidecar
     return ReadAnswer(
         admitted=True,
         actuation=wanted.hex(),
         rows=None if content.bound_by == "nothing" else content.rows,
         bound=content.bound_by != "nothing",
-        sidecar=sidecar_for(core, wanted, own=True) if own else "",
+        sidecar=sidecar_for(core, wanted, own=True) if needs_sidecar else "",
     )
 
 
-def _changed(
-    core: Core, form: ReadForm, wanted: VerifiedRecord[Actuation], pointed: bytes | None
+def _explain_mismatch(
+    core: Core, form: ReadForm, wanted: VerifiedRecord[Actuation], sidecar_version: bytes | None
 ) -> ReadAnswer:
-    """The answer for bytes that are not the wanted ones: of another slot or generation, or changed later."""
+    """Refuse bytes that do not match the wanted version, and say why.
+
+    The cause is `lineage_of_another` if they match the version of their sidecar, and that version may be read or is an
+    own one that was rolled back. Otherwise it is `content_changed`.
+    """
     body = wanted.body
     words = _slot_words(body.asset, body.partition)
     parameters: dict[str, int | str] = {"asset": body.asset, "writer": wanted.member}
@@ -141,38 +159,43 @@ def _changed(
         parameters["partition"] = body.partition
     parameters |= {"generation": body.generation, "run": run_behind(core, wanted.body).run}
     message = f"the bytes of {words} are not those that {wanted.member} made: {_version_words(core, wanted)}"
-    message += ". Its digest is salted, so its file also needs its sidecar" * body.content.salted
+    if body.content.salted:
+        message += ". Its digest is salted, so its file also needs its sidecar"
     cause = TermForm("content_changed", parameters, message=message)
-    beside = core.holdings.get(pointed, Actuation)
-    if beside is None:
-        return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
-    other, back = beside.body, ""
-    if (other.content.digest.hex(), other.content.size) == (form.digest, form.size):
-        same_slot = (other.asset, other.partition) == (body.asset, body.partition)
-        rolled_back = same_slot and _is_rolled_back(core, beside)
-        if rolled_back or not any(unmet_by(Request("read", core, [(core, beside)]))):
-            if not same_slot:
-                return _of_another(other, body.asset, body.partition)
-            where = _whereabouts(core, beside, wanted)
-            found, needed = _version_words(core, beside), _version_words(core, wanted)
-            message = (
-                f"generation {other.generation} of {words} was rolled back, to generation {body.generation}"
-                if rolled_back
-                else f"the bytes are {found}, of {words}; wanted is {needed}{where}"
-            )
-            parameters["found"] = other.generation
-            cause = TermForm("lineage_of_another", parameters, message=message)
-            # If two processes of this organization put versions in place, the late one may have won. Only the newest
-            # version is put back, not an older one that a decision rested on.
-            heads = standing_heads(core, body.asset, body.partition, wanted.header.realm)
-            if beside.member == core.identity.member and wanted.id in {head.actuation for head in heads}:
-                back = body.content.digest.hex()
-    return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=back)
+    changed = ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
+    actual = core.holdings.get(sidecar_version, Actuation)
+    if actual is None:
+        return changed
+    other = actual.body
+    matches_sidecar = (other.content.digest.hex(), other.content.size) == (form.digest, form.size)
+    if not matches_sidecar:
+        return changed
+    same_slot = (other.asset, other.partition) == (body.asset, body.partition)
+    rolled_back = same_slot and _is_rolled_back(core, actual)
+    if not rolled_back and any(unmet_by(Request("read", core, [(core, actual)]))):
+        return changed
+    if not same_slot:
+        return _of_another_slot(other, body.asset, body.partition)
+    where = _whereabouts(core, actual, wanted)
+    actual_words, wanted_words = _version_words(core, actual), _version_words(core, wanted)
+    message = (
+        f"generation {other.generation} of {words} was rolled back, to generation {body.generation}"
+        if rolled_back
+        else f"the bytes are {actual_words}, of {words}; wanted is {wanted_words}{where}"
+    )
+    parameters["found"] = other.generation
+    cause = TermForm("lineage_of_another", parameters, message=message)
+    # If two processes of this organization put versions in place, the late one may have won. Only the newest
+    # version is put back, not an older one that a decision rested on.
+    heads = standing_heads(core, body.asset, body.partition, wanted.header.realm)
+    may_put_back = actual.member == core.identity.member and wanted.id in {head.actuation for head in heads}
+    put_back = body.content.digest.hex() if may_put_back else ""
+    return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=put_back)
 
 
-def _is_rolled_back(core: Core, made: VerifiedRecord[Actuation]) -> bool:
+def _is_rolled_back(core: Core, version: VerifiedRecord[Actuation]) -> bool:
     """Whether this node's organization made a version and has rolled it back."""
-    return made.member == core.identity.member and "rolled_back" in taken_back(core.holdings, made)
+    return version.member == core.identity.member and "rolled_back" in taken_back(core.holdings, version)
 
 
 def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
@@ -180,11 +203,11 @@ def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
 
 
 def read_in(core: Core, form: ReadForm) -> str:
-    """The realm in which bytes are read for no intent."""
+    """The realm of a read that names no intent."""
     return form.realm or usual_realm(core)
 
 
-def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
+def _input_version(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
     """The actuation that the decision rested on. If there are several versions, only that one may be read."""
     inputs = intent.inputs()
     # Mostly it is the newest. A search would load the records of all partitions, for each partition.
@@ -196,32 +219,32 @@ def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | 
     return None
 
 
-def _version_words(core: Core, made: VerifiedRecord[Actuation]) -> str:
+def _version_words(core: Core, version: VerifiedRecord[Actuation]) -> str:
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
-    run = run_behind(core, made.body)
+    run = run_behind(core, version.body)
     step = f", step {named(run.step)}" if run.step else ""
     by = f"run {named(run.run)} of {named(run.orchestrator)}{step}"
-    return f"generation {made.body.generation}, made {date_of(made.header.at)} by {by}"
+    return f"generation {version.body.generation}, made {date_of(version.header.at)} by {by}"
 
 
-def _whereabouts(core: Core, found: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]) -> str:
+def _whereabouts(core: Core, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]) -> str:
     """The end of the sentence that says that one version was found and another one is wanted."""
     if wanted.member != core.identity.member:
         return ""
-    is_newer = found.member == wanted.member and found.body.generation > wanted.body.generation
-    if is_newer and any(each.backup <= found.header.at <= each.at for each in core.restored.read()):
+    is_newer = actual.member == wanted.member and actual.body.generation > wanted.body.generation
+    if is_newer and any(restore.backup <= actual.header.at <= restore.at for restore in core.restored.read()):
         return ". This node was restored from a backup that is older than these bytes: materialize the asset again"
     # Two programs may make one asset, each in a folder of its own.
     return ", and lies where that run writes"
 
 
-def _of_another(made: Actuation, asset: str, partition: str) -> ReadAnswer:
+def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnswer:
     """The answer for genuine bytes of another asset or partition."""
-    wanted, found = _slot_words(asset, partition), _slot_words(made.asset, made.partition)
-    parameters: dict[str, int | str] = {"asset": asset, "made": made.asset}
-    if made.partition or partition:
-        parameters |= {"partition": partition, "made_partition": made.partition}
-    message = f"these are the genuine bytes of {found}, not of {wanted}"
+    wanted, actual = _slot_words(asset, partition), _slot_words(version.asset, version.partition)
+    parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
+    if version.partition or partition:
+        parameters |= {"partition": partition, "made_partition": version.partition}
+    message = f"these are the genuine bytes of {actual}, not of {wanted}"
     return ReadAnswer(admitted=False, causes=[TermForm("lineage_of_another", parameters, message=message)])
 
 

@@ -1,4 +1,4 @@
-"""The refusals of the bridge itself. No record says it, so a node keeps the newest sentences until it ends.
+"""Keeps the refusals of the bridge itself. They have no records, so the node keeps the newest in memory until it stops.
 
 If a step has read restricted data and failed, the sentence says what policy had withheld.
 """
@@ -35,84 +35,92 @@ def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> 
     The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
     any. An approval helps in no other coalition.
     """
-    releasing = [each for each in core.coalitions.present() if is_of_copy(form) and _has_releases(each, form)]
-    said = [note(each, form, since) for each in releasing or core.coalitions]
-    return RefusalAnswer(said[0].at, list(dict.fromkeys(words for each in said for words in each.withheld)))
+    releasing = [
+        coalition
+        for coalition in core.coalitions.present()
+        if is_of_copy(form) and _has_releases(coalition, form)
+    ]
+    answers = [note(coalition, form, since) for coalition in releasing or core.coalitions]
+    return RefusalAnswer(
+        answers[0].at, list(dict.fromkeys(words for answer in answers for words in answer.withheld))
+    )
 
 
 def _has_releases(core: Core, form: RefusalForm) -> bool:
-    versions = (core.store.versions(core.coalition, asset_id(core, each), 0, 1) for each in form.assets[:1])
-    return any(each.policy.releases for each in core.policies) and any(versions)
+    versions = (core.store.versions(core.coalition, asset_id(core, asset), 0, 1) for asset in form.assets[:1])
+    return any(bundle.policy.releases for bundle in core.policies) and any(versions)
 
 
 def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
     """Keep a refusal, or the failure of a step that read restricted inputs. The oldest is dropped if there are many.
 
     Args:
-        since: if the request may have been answered before, the time from which on.
+        since: set if the request may be a retry. An equal refusal from this time or later is not kept twice.
     """
     now = core.clock.now()
     if form.inputs:
-        withheld = [said for read in form.inputs[:NAMES_MAX] if (said := _withheld_from(core, read))]
+        sentences = (_withheld_from(core, read) for read in form.inputs[:NAMES_MAX])
+        withheld = [sentence for sentence in sentences if sentence]
         if withheld:
             message = f"{form.message[:WORDS_MAX]}. {'. '.join(withheld)}"
             note(core, replace(form, message=message, inputs=[]), since)
         return RefusalAnswer(now, withheld)
-    short = replace(
+    truncated = replace(
         form,
         run=form.run[:WORDS_MAX],
         step=form.step[:WORDS_MAX],
-        assets=[asset_id(core, each[:WORDS_MAX]) for each in form.assets[:NAMES_MAX]],
+        assets=[asset_id(core, asset[:WORDS_MAX]) for asset in form.assets[:NAMES_MAX]],
         message=form.message[:WORDS_MAX],
-        codes=[each[:WORDS_MAX] for each in form.codes[:NAMES_MAX]],
+        codes=[code[:WORDS_MAX] for code in form.codes[:NAMES_MAX]],
     )
     if since is not None:
         for at, kept in core.refusals:
-            if at >= since and kept == short:
+            if at >= since and kept == truncated:
                 return RefusalAnswer(at)
-    core.refusals.append((now, short))
+    core.refusals.append((now, truncated))
     return RefusalAnswer(now)
 
 
 def _withheld_from(core: Core, read: InputRead) -> str:
     """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
-    made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
-    if made is None:
+    version = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+    if version is None:
         return ""
-    body = made.body
+    body = version.body
     permitted = read_version(body, core.holdings.get)
     causes: tuple[Cause, ...] = ()
     columns: set[str] = set()
     if permitted is not None and permitted.claim.mode is Mode.RESTRICT:
         causes = causes_in(permitted.outcomes(core.holdings.get).values())
         columns = set(map(column_as_written, permitted.columns_withheld(core.holdings.get)))
-    said = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
+    reasons = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
     unnamed = sorted(set(read.columns) - columns)
     if unnamed:
-        said.append(f"neither its definition nor a policy names {', '.join(unnamed)}")
-    if not said:
+        reasons.append(f"neither its definition nor a policy names {', '.join(unnamed)}")
+    if not reasons:
         return ""
     slot = named_here(core, body.asset) + (f"@{body.partition}" if body.partition else "")
     listed = ", ".join(sorted({*columns, *unnamed}))
-    return f"{slot} {f'lacks the columns {listed}' if listed else 'may lack rows'}: {'; '.join(said)}"
+    loss = f"lacks the columns {listed}" if listed else "may lack rows"
+    return f"{slot} {loss}: {'; '.join(reasons)}"
 
 
-def note_held_back(core: Core, made: VerifiedRecord[Actuation], recipient: str) -> None:
+def note_held_back(core: Core, version: VerifiedRecord[Actuation], recipient: str) -> None:
     """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
     held_back = core.coalitions.held_back
-    held_back.setdefault((made.body.asset, made.body.partition), set()).add(recipient)
+    held_back.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
     if len(held_back) > HELD_BACK_MAX:
         del held_back[next(iter(held_back))]
 
 
-def forget_copies(core: Core, made: VerifiedRecord[Actuation], recipient: str) -> None:
+def forget_copies(core: Core, version: VerifiedRecord[Actuation], recipient: str) -> None:
     """Forget why partners got no copy of an asset, because they get one now."""
-    core.coalitions.held_back.get((made.body.asset, made.body.partition), set()).discard(recipient)
-    for holder in core.coalitions:
+    core.coalitions.held_back.get((version.body.asset, version.body.partition), set()).discard(recipient)
+    for coalition in core.coalitions:
         left = [
             (at, form)
-            for at, form in holder.refusals
-            if made.body.asset not in form.assets or not is_of_copy(form)
+            for at, form in coalition.refusals
+            if version.body.asset not in form.assets or not is_of_copy(form)
         ]
-        holder.refusals.clear()
-        holder.refusals.extend(left)
+        coalition.refusals.clear()
+        coalition.refusals.extend(left)

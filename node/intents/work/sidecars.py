@@ -32,8 +32,11 @@ def admit_sidecar(core: Core, text: str) -> bytes | None:
     except (binascii.Error, ValueError) as exc:
         raise DecodeError("the sidecar is not base64") from exc
     records = [decode_record(data) for data in sidecar.records]
-    named = records[0].header.coalition if records else None
-    next((each for each in core.coalitions.beside(core) if each.coalition == named), core).admit(records)
+    coalition_id = records[0].header.coalition if records else None
+    coalition = next(
+        (other for other in core.coalitions.beside(core) if other.coalition == coalition_id), core
+    )
+    coalition.admit(records)
     return sidecar.actuation
 
 
@@ -44,26 +47,26 @@ def sidecar_for(core: Core, actuation: bytes, *, own: bool = False) -> str:
         own: whether it lies beside the organization's own version. A partner may lack the other records, so the
             sidecar of a copy always has all.
     """
-    made = core.holdings.get(actuation, Actuation)
-    start = core.holdings.get(made.body.start, Start) if made is not None else None
-    if made is not None and start is not None and own and _is_repeated(core, made.body):
-        records = [made.record, start.record]
+    version = core.holdings.get(actuation, Actuation)
+    start = core.holdings.get(version.body.start, Start) if version is not None else None
+    if version is not None and start is not None and own and _may_omit_intent(core, version.body):
+        records = [version.record, start.record]
     else:
         records = certificate_records(core.holdings, actuation)
-    sidecar = Sidecar(actuation=actuation, records=tuple(r.encoded() for r in records))
+    sidecar = Sidecar(actuation=actuation, records=tuple(record.encoded() for record in records))
     return base64.b64encode(encode(sidecar)).decode()
 
 
-def _is_repeated(core: Core, made: Actuation) -> bool:
-    """Whether the sidecar of another output has the intent of a version, with all its items."""
-    intent = core.holdings.get(made.intent, Intent)
+def _may_omit_intent(core: Core, version: Actuation) -> bool:
+    """Whether a version's sidecar may omit the intent, because another output's has it: see `ITEMS_REPEATED`."""
+    intent = core.holdings.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()
-    if sum(len(each.items) for each in classes) <= ITEMS_REPEATED:
+    if sum(len(group.items) for group in classes) <= ITEMS_REPEATED:
         return False
     before = 0
-    for each in classes:
-        place = each.index_of(made.partition) if each.asset == made.asset else None
+    for group in classes:
+        place = group.index_of(version.partition) if group.asset == version.asset else None
         if place is not None and (before + place) % ITEMS_REPEATED == 0:
             return False
-        before += len(each.items)
+        before += len(group.items)
     return True

@@ -55,7 +55,7 @@ class _Beginning:
     asset: str
     run: RunReference
     now: int
-    about: dict[str, list[AnyRecord]]
+    records: dict[str, list[AnyRecord]]
     since: int | None
 
     @cached_property
@@ -71,8 +71,7 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
     is refused with its reason.
 
     Args:
-        since: if the request may have been answered before, the time from which on. The starts of that answer are the
-            answer again.
+        since: set if the request may be a retry. An open start of the run from this time or later is returned again.
 
     Raises:
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
@@ -83,15 +82,22 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
     deciders = decisions.deciders_of(linked, asset)
     run = form.run or _common_run(deciders)
     checked = {
-        each: _checked(each, replace(form, intent=own.hex(), run=run), since) for each, own in deciders
+        coalition: _check_request(coalition, replace(form, intent=intent_id.hex(), run=run), since)
+        for coalition, intent_id in deciders
     }
-    for each, (beginning, _) in () if form.copies else checked.items():
-        require_store_with_copies(each, beginning.intent.body, beginning.permit.body, asset, form.partition)
+    if not form.copies:
+        for coalition, (beginning, _) in checked.items():
+            require_store_with_copies(
+                coalition, beginning.intent.body, beginning.permit.body, asset, form.partition
+            )
     count = min(len(ready) for _, ready in checked.values())
-    begun = [_written(each, beginning, ready[:count]) for each, (beginning, ready) in checked.items()]
+    answers = [
+        _write_starts(coalition, beginning, ready[:count])
+        for coalition, (beginning, ready) in checked.items()
+    ]
     # The step goes on without the outputs that wait.
     decisions.withdraw_undecided(linked)
-    return begun[0]
+    return answers[0]
 
 
 def start_twin(core: Core, form: StartForm) -> None:
@@ -100,24 +106,27 @@ def start_twin(core: Core, form: StartForm) -> None:
     Raises:
         Refused: as `start`.
     """
-    _written(core, *_checked(core, form, None))
+    _write_starts(core, *_check_request(core, form, None))
 
 
 def _common_run(deciders: decisions.Linked) -> str:
     """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
-    runs = [
-        asked.body.run.run for each, own in deciders if (asked := each.holdings.get(own, Intent)) is not None
-    ]
-    return next((run for run in runs if all(may_begin(*each, run) for each in deciders)), "")
+    intents = (coalition.holdings.get(intent_id, Intent) for coalition, intent_id in deciders)
+    runs = [intent.body.run.run for intent in intents if intent is not None]
+    for run in runs:
+        if all(may_begin(coalition, intent_id, run) for coalition, intent_id in deciders):
+            return run
+    return ""
 
 
-def _written(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+def _write_starts(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+    """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
     answers: list[StartAnswer] = []
     written: list[SignedRecord] = []
     with core.store.batch(durable=True):
         try:
-            for group in _neighbours(core, beginning, ready):
-                answers += _begun(core, beginning, group, written)
+            for group in _group_neighbours(core, beginning, ready):
+                answers += _start_group(core, beginning, group, written)
         except Refused:
             if not answers:
                 raise
@@ -126,20 +135,21 @@ def _written(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> Star
     return replace(first, also=also)
 
 
-def _checked(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning, list[_Ready]]:
+def _check_request(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning, list[_Ready]]:
+    """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} partitions", 422)
-    beginning = _beginning(core, form, since)
-    ready = [_ready(core, form, beginning, form.partition)]
+    beginning = _check_permit(core, form, since)
+    ready = [_check_partition(core, form, beginning, form.partition)]
     with contextlib.suppress(Refused):
         for partition in form.also:
-            ready.append(_ready(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
+            ready.append(_check_partition(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
     return beginning, ready
 
 
 @dataclass(frozen=True, slots=True)
 class _Ready:
-    """A partition that may begin, with its next attempt. `basis` is its clearance, or its start's id."""
+    """A partition that may begin. `basis` is the clearance for a new start, or the id of an open start that goes on."""
 
     partition: str
     put_back: str
@@ -147,7 +157,7 @@ class _Ready:
     basis: Cleared[Literal["start"]] | bytes
 
 
-def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
+def _check_permit(core: Core, form: StartForm, since: int | None) -> _Beginning:
     """Check what is the same for every output of a permit."""
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     pursuit = core.requester.pursuit(intent_id)
@@ -157,15 +167,16 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
     if permit is None:
         raise Refused("not_permitted", f"the intent's state is {pursuit.standing}")
     _require_listed(intent.body, permit.body, asset, form.partition)
-    about = core.holdings.under(permit.id)
+    records = core.holdings.under(permit.id)
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
     by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
     beginning = _Beginning(core, permit, intent, asset, run, now, by_partition, since)
     if since is None:
         _ = beginning.cleared
     else:
+        # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
         clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
-    if form.partition in promoted_partitions(about, permit.id, asset):
+    if form.partition in promoted_partitions(records, permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
     if not may_begin(core, intent_id, run.run):
         raise Refused(
@@ -173,13 +184,13 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
             f"the permit is for run {intent.body.run.run}, and run {run.run} has not asked for the same",
             hint="submit the step: a run that asks is given this intent or one of its own",
         )
-    if begun_by_others(about, permit.id, {run.run, *form.resumes}):
+    if begun_by_others(records, permit.id, {run.run, *form.resumes}):
         raise Refused(
             "permit_of_another_run",
             "another run has begun the work under this permit",
             hint="submit the step again: this run is given an intent of its own",
         )
-    for record in about:
+    for record in records:
         if isinstance(record.body, Start) and record.body.asset == asset:
             for partition in filter(record.body.covers, {form.partition, *form.also}):
                 by_partition[partition].append(record)
@@ -193,54 +204,56 @@ def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) 
         raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
 
 
-def _ready(core: Core, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
+def _check_partition(core: Core, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
     """Check that one partition may begin.
 
     Raises:
         Refused: as `start`.
     """
     permit, intent, asset = beginning.permit, beginning.intent, beginning.asset
-    about = beginning.about.get(partition, [])
+    records = beginning.about.get(partition, [])
     _require_listed(intent.body, permit.body, asset, partition)
-    if partition in promoted_partitions(about, permit.id, asset):
+    if partition in promoted_partitions(records, permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
     require_free_slot(core, intent, asset, partition)
-    back = _to_put_back(core, asset, partition, intent.header.realm)
-    begun = only(Start, about)
-    open_one = _open_start(about, begun, beginning.run.run)
-    answered = beginning.since is not None and open_one is not None and open_one.header.at >= beginning.since
-    if open_one is not None and (form.goes_on or answered):
-        return _Ready(partition, back, open_one.body.attempt, open_one.id)
+    put_back = _to_put_back(core, asset, partition, intent.header.realm)
+    starts = only(Start, records)
+    open_start = _open_start(records, starts, beginning.run.run)
+    answered = (
+        beginning.since is not None and open_start is not None and open_start.header.at >= beginning.since
+    )
+    if open_start is not None and (form.goes_on or answered):
+        return _Ready(partition, put_back, open_start.body.attempt, open_start.id)
     cleared = beginning.cleared
-    taken = {started.body.attempt for started in begun}
+    taken = {started.body.attempt for started in starts}
     attempts = range(1, intent.body.attempts_max + 1)
     attempt = next((number for number in attempts if number not in taken), attempts.stop)
-    return _Ready(partition, back, attempt, cleared)
+    return _Ready(partition, put_back, attempt, cleared)
 
 
-def _neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
+def _group_neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
     """Divide partitions into groups that one start covers: neighbours in the intent, with the same attempt."""
     classes = beginning.intent.body.classes
     listed = sorted(
-        {item.partition for each in classes if each.asset == beginning.asset for item in each.items}
+        {slot.partition for output in classes if output.asset == beginning.asset for slot in output.items}
     )
     places = {partition: place for place, partition in enumerate(listed)}
     group = [ready[0]]
-    for each in ready[1:]:
+    for output in ready[1:]:
         before = group[-1]
         if (
             core.holdings.edition is Edition.FIRST
-            or isinstance(each.basis, bytes)
-            or (before.basis, before.attempt) != (each.basis, each.attempt)
-            or places[before.partition] + 1 != places[each.partition]
+            or isinstance(output.basis, bytes)
+            or (before.basis, before.attempt) != (output.basis, output.attempt)
+            or places[before.partition] + 1 != places[output.partition]
         ):
             yield group
             group = []
-        group.append(each)
+        group.append(output)
     yield group
 
 
-def _begun(
+def _start_group(
     core: Core, beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
 ) -> list[StartAnswer]:
     """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
@@ -264,14 +277,14 @@ def _begun(
             run=beginning.run,
         )
         record = core.identity.author.write("start", body, beginning.now, subject=(permit.id,))
-        also = [each.partition for each in others]
+        also = [output.partition for output in others]
         kept = core.store.start_once(permit.id, beginning.asset, first.partition, attempt, record, also)
         if kept.id == record.id:
             written.append(record)
-            return [StartAnswer(record.id.hex(), attempt, each.put_back) for each in group]
+            return [StartAnswer(record.id.hex(), attempt, output.put_back) for output in group]
         if others:
             # The store has a start of one of them that is not in memory.
-            return [answer for each in group for answer in _begun(core, beginning, [each], written)]
+            return [answer for output in group for answer in _start_group(core, beginning, [output], written)]
     raise Refused("attempts_used", f"all {intent.body.attempts_max} attempts of this intent are used")
 
 
@@ -281,20 +294,20 @@ def _to_put_back(core: Core, asset: str, partition: str, realm: str) -> str:
     stands = standing(core.holdings, newest[0]) if newest else None
     if stands is None or stands.actuation == newest[0].actuation or realm in APART:
         return ""
-    made = core.holdings.get(stands.actuation, Actuation)
-    return made.body.content.digest.hex() if made is not None else ""
+    version = core.holdings.get(stands.actuation, Actuation)
+    return version.body.content.digest.hex() if version is not None else ""
 
 
 def _open_start(
-    about: Iterable[AnyRecord], begun: Iterable[VerifiedRecord[Start]], run: str
+    records: Iterable[AnyRecord], starts: Iterable[VerifiedRecord[Start]], run: str
 ) -> VerifiedRecord[Start] | None:
     """The newest attempt of a run, if its result was neither promoted nor discarded yet."""
     newest = max(
-        (started for started in begun if started.body.run.run == run),
+        (started for started in starts if started.body.run.run == run),
         key=lambda started: started.body.attempt,
         default=None,
     )
     if newest is None:
         return None
-    done = any(isinstance(r.body, Actuation) and r.body.start == newest.id for r in about)
+    done = any(isinstance(record.body, Actuation) and record.body.start == newest.id for record in records)
     return None if done else newest

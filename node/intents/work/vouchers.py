@@ -20,9 +20,9 @@ from comity.protocol.vouchers import ToVouch, VoucherStatement
 def voucher_request(core: Core, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
     """The request to vouch for the versions of some crossings from a coalition."""
     versions = core.holdings.get_all(
-        (version for crossing in crossings for version in crossing.versions), Actuation
+        (version_id for crossing in crossings for version_id in crossing.versions), Actuation
     )
-    return Request("voucher", core, [(core, made) for made in versions])
+    return Request("voucher", core, [(core, version) for version in versions])
 
 
 def for_carrier(core: Core, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
@@ -31,15 +31,17 @@ def for_carrier(core: Core, request: AskVoucherFrame) -> RecordsFrame | DeclineF
     if decline is not None:
         return decline
     try:
-        return _word(clear(voucher_request(core, request.crossings)), request.statement)
+        return _sign_word(clear(voucher_request(core, request.crossings)), request.statement)
     except NotCleared as refusal:
         if refusal.code == "store_set_back":
             return DeclineFrame(refusal.code)
         return DeclineFrame("not_vouched", "its node holds these data back")
 
 
-def _word(cleared: Cleared[Literal["voucher"]], statement: VoucherStatement) -> RecordsFrame | DeclineFrame:
-    """The observation is stored, so the log shows what this organization has vouched for."""
+def _sign_word(
+    cleared: Cleared[Literal["voucher"]], statement: VoucherStatement
+) -> RecordsFrame | DeclineFrame:
+    """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
     core = cleared.request.core
     certificate = core.holdings.get(core.identity.author.authority)
     if certificate is None:
