@@ -47,7 +47,7 @@ from comity.protocol.limits import (
 PAYLOAD_TYPE: Final = "application/vnd.comity.record.v1+msgpack"
 SIGNATURE_BYTES_MAX: Final = 4_096
 SUITE_BYTES_MAX: Final = 32
-_write: Final = msgspec.msgpack.Encoder().encode
+_encode_parts: Final = msgspec.msgpack.Encoder().encode
 """Writes the parts of a record, whose order and types are fixed, in a quarter of the time that `pack` takes."""
 
 
@@ -126,11 +126,11 @@ class SignedRecord:
 
     def encoded(self) -> bytes:
         """The record as it travels: an array of payload type, header, signatures and body (empty if absent)."""
-        return _write(
+        return _encode_parts(
             [
                 PAYLOAD_TYPE,
                 self.header_bytes,
-                [[s.key, s.suite, s.value] for s in self.signatures],
+                [[signature.key, signature.suite, signature.value] for signature in self.signatures],
                 self.body_bytes if self.body_bytes is not None else b"",
             ]
         )
@@ -138,8 +138,8 @@ class SignedRecord:
 
 def pre_authentication_encoding(payload_type: str, payload: bytes) -> bytes:
     """DSSE v1 PAE: `"DSSEv1" SP LEN(type) SP type SP LEN(body) SP body`, lengths in ASCII decimal."""
-    kind = payload_type.encode()
-    return b"DSSEv1 %d %s %d %s" % (len(kind), kind, len(payload), payload)
+    type_bytes = payload_type.encode()
+    return b"DSSEv1 %d %s %d %s" % (len(type_bytes), type_bytes, len(payload), payload)
 
 
 def record_id(header_bytes: bytes) -> RecordId:
@@ -155,7 +155,7 @@ def body_reference(body_bytes: bytes, form: Literal["clear", "sealed"] = "clear"
     return BodyReference(form=form, digest=sha256(body_bytes), size=len(body_bytes))
 
 
-def _ascend(values: tuple[bytes, ...]) -> bool:
+def _is_sorted_and_unique(values: tuple[bytes, ...]) -> bool:
     """Whether the values are sorted and unique. Most records have no value here, or one."""
     return len(values) < 2 or list(values) == sorted(set(values))  # noqa: PLR2004 - two can be out of order
 
@@ -173,11 +173,12 @@ def assemble(
     kind = KINDS.get(header.kind)
     if kind is None:
         raise DecodeError(f"unknown kind {header.kind!r}")
-    if (header.coalition is None) != (header.kind == "epoch" and header.number == 0):
+    is_genesis = header.kind == "epoch" and header.number == 0
+    if (header.coalition is None) != is_genesis:
         raise DecodeError("the coalition is absent on a genesis epoch and on nothing else")
-    if not _ascend(header.subject):
+    if not _is_sorted_and_unique(header.subject):
         raise DecodeError("subjects are not sorted and unique")
-    if not _ascend(header.scopes):
+    if not _is_sorted_and_unique(header.scopes):
         raise DecodeError("scopes are not sorted and unique")
     if header.outcome is None and kind.polarity == "by_outcome":
         raise DecodeError(f"a record of kind {header.kind} says its outcome in the header")
@@ -190,7 +191,7 @@ def assemble(
             raise DecodeError("the body is not the one that the header commits to")
     elif not kind.erasable:
         raise DecodeError(f"a record of kind {header.kind} has lost its body")
-    if not signatures or not _ascend(tuple(signature.key for signature in signatures)):
+    if not signatures or not _is_sorted_and_unique(tuple(signature.key for signature in signatures)):
         raise DecodeError("signatures are not sorted by key with one per key")
     return SignedRecord(
         id=record_id(header_bytes),
@@ -202,7 +203,7 @@ def assemble(
     )
 
 
-_Travelling: TypeAlias = tuple[
+_EncodedRecord: TypeAlias = tuple[
     str,
     bytes,
     Annotated[
@@ -219,39 +220,45 @@ _Travelling: TypeAlias = tuple[
     bytes,
 ]
 """An encoded record: payload type, header, signatures (key id, suite, value) and body."""
-_TRAVELLING: Final[Any] = _Travelling  # a type to msgspec, and a special form to mypy
+_ENCODED_RECORD: Final[Any] = _EncodedRecord  # a type to msgspec, and a special form to mypy
 
 
 def id_of(data: bytes) -> RecordId | None:
-    """The id of a record as it travels, without reading its header and body. None if `decode_record` has to look."""
-    plain: _Travelling | None = decode_plain(data, _TRAVELLING, RECORD_BYTES_MAX)
-    return record_id(plain[1]) if plain is not None and plain[0] == PAYLOAD_TYPE else None
+    """The id of an encoded record, without decoding its header and body.
+
+    None if the fast decoder cannot read the data, or the payload type is unknown. Call `decode_record` then.
+    """
+    plain: _EncodedRecord | None = decode_plain(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
+    if plain is None:
+        return None
+    payload_type, header_bytes, _, _ = plain
+    return record_id(header_bytes) if payload_type == PAYLOAD_TYPE else None
 
 
 def decode_record(data: bytes) -> SignedRecord:
-    """Read a record as it travels.
+    """Decode a record and check its form. Its signatures are not verified.
 
     Raises:
         DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind.
     """
-    plain: _Travelling | None = decode_plain(data, _TRAVELLING, RECORD_BYTES_MAX)
+    plain: _EncodedRecord | None = decode_plain(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if plain is not None and plain[0] == PAYLOAD_TYPE:
-        _, header_bytes, listed, body = plain
-        return assemble(header_bytes, body or None, tuple(Signature(*each) for each in listed))
+        _, header_bytes, signature_fields, body = plain
+        return assemble(header_bytes, body or None, tuple(Signature(*fields) for fields in signature_fields))
     # The fast path did not apply. Read a value of any type, so that the error can say what is wrong.
     value: Any = decode_value(data, RECORD_BYTES_MAX)
     match value:
         case [str(payload_type), bytes(header_bytes), list(), bytes(body)]:
-            raw = cast("list[Any]", value[2])
+            raw_signatures = cast("list[Any]", value[2])
         case _:
             raise DecodeError("a record is an array of payload type, header, signatures and body")
     if payload_type != PAYLOAD_TYPE:
         raise DecodeError(f"payload type {payload_type[:80]!r} is not known here")
-    if len(raw) > SIGNATURES_MAX:
-        raise DecodeError(f"{len(raw)} signatures where at most {SIGNATURES_MAX} are allowed")
+    if len(raw_signatures) > SIGNATURES_MAX:
+        raise DecodeError(f"{len(raw_signatures)} signatures where at most {SIGNATURES_MAX} are allowed")
     signatures: list[Signature] = []
-    for item in raw:
-        match item:
+    for raw_signature in raw_signatures:
+        match raw_signature:
             case [bytes(key), str(suite), bytes(signature)] if (
                 len(key) == DIGEST_BYTES and len(suite) <= SUITE_BYTES_MAX
             ):

@@ -77,17 +77,17 @@ class KeyDirectory:
     def __init__(self) -> None:
         self._own: dict[tuple[str, bytes], KnownKey] = {}
         self._vouched: dict[bytes, KnownKey] = {}
-        self._of_ballots: dict[tuple[str, bytes], KnownKey] = {}
+        self._ballot_keys: dict[tuple[str, bytes], KnownKey] = {}
 
     def admit_members(self, members: tuple[Member, ...], ballot_keys: tuple[PublicKey, ...] = ()) -> None:
         """Add the organizations' own keys, and their keys for ballots, from a verified epoch."""
         for member in members:
             for key in member.keys:
-                own = key_id(key)
-                self._own[member.id, own] = KnownKey(member.id, key, "organization", own)
+                own_key_id = key_id(key)
+                self._own[member.id, own_key_id] = KnownKey(member.id, key, "organization", own_key_id)
         for member, key in zip(members, ballot_keys, strict=False):
-            own = key_id(key)
-            self._of_ballots[member.id, own] = KnownKey(member.id, key, "ballot", own)
+            ballot_key_id = key_id(key)
+            self._ballot_keys[member.id, ballot_key_id] = KnownKey(member.id, key, "ballot", ballot_key_id)
 
     def admit(self, verified: AnyRecord) -> None:
         """Add the key that a verified node certificate or credential vouches for."""
@@ -106,12 +106,12 @@ class KeyDirectory:
         """The author's key, by the source that the header names."""
         if header.authority is None:
             # A key for ballots signs nothing else, even if it is the key of a node, too.
-            keys = self._of_ballots if KINDS[header.kind].signer == "ballot" else self._own
+            keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._own
             return keys.get((header.member, header.key))
-        known = self._vouched.get(header.authority)
-        if known is None or known.member != header.member or key_id(known.key) != header.key:
+        author_key = self._vouched.get(header.authority)
+        if author_key is None or author_key.member != header.member or key_id(author_key.key) != header.key:
             return None
-        return known
+        return author_key
 
     def wants(self, record: SignedRecord) -> bytes | None:
         """The id of a missing authority that the verification of a record needs. None if no authority is missing.
@@ -121,7 +121,7 @@ class KeyDirectory:
         authority = record.header.authority
         if authority is not None and authority not in self._vouched:
             return authority
-        return next((i for i in _authorities_shown(record) if i not in self._vouched), None)
+        return next((needed for needed in _authorities_in_proof(record) if needed not in self._vouched), None)
 
 
 def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False) -> AnyRecord:
@@ -137,20 +137,20 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
         DecodeError: the body does not have the form of its kind.
     """
     header = record.header
-    allowed = _ROLES[record.kind.signer]
+    allowed_roles = _ROLES[record.kind.signer]
     if len(record.signatures) != 1:
         raise VerificationError("signatures_many", f"{len(record.signatures)} where one is due", record.id)
     signature = record.signatures[0]
     if signature.key != header.key:
         raise VerificationError("author_wrong", "the signature's key is not the author's", record.id)
-    known = directory.find(header) or _certified(record, directory)
-    if known is None:
+    author_key = directory.find(header) or _certified_ballot_key(record, directory)
+    if author_key is None:
         raise VerificationError("key_unknown", f"{header.member} answers for no such key", record.id)
-    if known.role not in allowed:
-        detail = f"{with_article(known.role)} key signs no record of kind {header.kind}"
+    if author_key.role not in allowed_roles:
+        detail = f"{with_article(author_key.role)} key signs no record of kind {header.kind}"
         raise VerificationError("author_wrong", detail, record.id)
     if not verified_before:
-        _require_signature(record, signature, known.key)
+        _require_signature(record, signature, author_key.key)
     body = decode_body(record)
     if not verified_before:
         _require_names(record, body)
@@ -159,10 +159,10 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
     return VerifiedRecord(
         record=record,
         body=body,
-        role=known.role,
-        root_key=known.root_key,
-        valid_from=known.valid_from,
-        valid_until=known.valid_until,
+        role=author_key.role,
+        root_key=author_key.root_key,
+        valid_from=author_key.valid_from,
+        valid_until=author_key.valid_until,
     )
 
 
@@ -183,9 +183,10 @@ def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> Verified
     return VerifiedRecord(record=record, body=body, role="members", root_key=record.header.key)
 
 
-def _certified(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
-    """The key of a statement in a ballot, by the certificate that the statement brings; None if it brings none.
+def _certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
+    """The author's key of a prepare or commit, from the node certificate in its body.
 
+    None unless that certificate verifies, names the author's key, and is of the same member and coalition.
     The module `epochs` checks whether the key speaks for its member in the ballots of an epoch.
     """
     if record.kind.signer != "ballot" or record.header.authority is not None:
@@ -195,15 +196,15 @@ def _certified(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None
         body = decode_body(record)
         if not isinstance(body, Prepare | Commit) or not body.certificate:
             return None
-        vouched = verify(decode_record(body.certificate), directory)
+        certificate_record = verify(decode_record(body.certificate), directory)
     except (VerificationError, DecodeError):
         return None
-    certificate = vouched.body
+    certificate = certificate_record.body
     if not isinstance(certificate, NodeCertificate) or key_id(certificate.key) != header.key:
         return None
-    if (vouched.member, vouched.header.coalition) != (header.member, header.coalition):
+    if (certificate_record.member, certificate_record.header.coalition) != (header.member, header.coalition):
         return None
-    return KnownKey(header.member, certificate.key, "ballot", vouched.root_key)
+    return KnownKey(header.member, certificate.key, "ballot", certificate_record.root_key)
 
 
 def _require_signature(record: SignedRecord, signature: Signature, key: PublicKey) -> None:
@@ -226,13 +227,13 @@ def _require_names(record: SignedRecord, body: Form) -> None:
         detail = f"an owner policy is called {OWNER_POLICY_NAME}, not {record.header.name!r}"
         raise VerificationError("name_wrong", detail, record.id)
     if isinstance(body, NodeCertificate):
-        named, key = body.node, body.key
+        holder, key = body.node, body.key
     elif isinstance(body, Credential):
-        named, key = body.subject, body.key
+        holder, key = body.subject, body.key
     else:
         return
-    if member_of(named) != record.header.member:
-        raise VerificationError("author_wrong", f"{record.header.member} speaks for {named}", record.id)
+    if member_of(holder) != record.header.member:
+        raise VerificationError("author_wrong", f"{record.header.member} speaks for {holder}", record.id)
     problem = holder_key_problem(key)
     if problem is not None:
         raise VerificationError("key_inadmissible", problem, record.id)
@@ -249,10 +250,11 @@ def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDire
     if kind is None:
         return
     try:
-        said = contradicting(proof)
-        if any(each.header.kind != kind or each.header.coalition != record.header.coalition for each in said):
-            raise VerificationError("proof_wrong", f"{proof.rule} is shown by two records of kind {kind}")
-        one, other = (verify(each, directory) for each in said)
+        pair = contradicting(proof)
+        for exhibit in pair:
+            if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
+                raise VerificationError("proof_wrong", f"{proof.rule} is shown by two records of kind {kind}")
+        one, other = (verify(exhibit, directory) for exhibit in pair)
     except (VerificationError, DecodeError) as exc:
         raise VerificationError("proof_wrong", str(exc), record.id) from exc
     if not contradict(one, other):
@@ -261,7 +263,7 @@ def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDire
         raise VerificationError("proof_wrong", "its subject is not the two records", record.id)
 
 
-def _authorities_shown(record: SignedRecord) -> tuple[bytes, ...]:
+def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:
     """The authorities over the keys of the records that a proof shows.
 
     Empty if the proof cannot be read. `verify` then reports the error.
@@ -269,7 +271,7 @@ def _authorities_shown(record: SignedRecord) -> tuple[bytes, ...]:
     if record.header.kind != "misbehaviour":
         return ()
     try:
-        said = contradicting(decode_body(record, Misbehaviour))
+        pair = contradicting(decode_body(record, Misbehaviour))
     except DecodeError:
         return ()
-    return tuple(each.header.authority for each in said if each.header.authority is not None)
+    return tuple(exhibit.header.authority for exhibit in pair if exhibit.header.authority is not None)

@@ -23,14 +23,14 @@ def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
     Raises:
         VerificationError: `record_missing`: something that a target depends on is not held.
     """
-    wanted = tuple(sorted(set(targets)))
-    records = {i: record.record for i, record in records_behind(wanted, holdings).items()}
-    records |= {commit.id: commit for commit in _commits(holdings)}
+    target_ids = tuple(sorted(set(targets)))
+    records = {record_id: record.record for record_id, record in records_behind(target_ids, holdings).items()}
+    records |= {commit.id: commit for commit in _epoch_commits(holdings)}
     return Bundle(
         coalition=holdings.epoch.coalition,
-        targets=wanted,
+        targets=target_ids,
         epochs=holdings.epoch_records(),
-        records=tuple(records[i] for i in sorted(records)),
+        records=tuple(records[record_id] for record_id in sorted(records)),
     )
 
 
@@ -40,30 +40,32 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     Raises:
         VerificationError: `record_missing`.
     """
-    held, missing = close(targets, holdings.get)
+    records, missing = close(targets, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a target depends on it", missing[0])
-    used = {record.body.epoch for record in held.values() if isinstance(record.body, Vote)}
-    bodies = governing_bodies({i: state.body for i, state in holdings.epochs.items()}, used)
+    voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
+    bodies = governing_bodies(
+        {epoch_id: epoch.body for epoch_id, epoch in holdings.epochs.items()}, voted_epochs
+    )
     governing: list[bytes] = []
     for kind, digest in sorted(bodies):
         record = holdings.with_body(kind, digest)
         if record is None:
             raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]}")
         governing.append(record.id)
-    more, missing = close(governing, holdings.get)
+    governing_records, missing = close(governing, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a governing record depends on it", missing[0])
-    return held | more
+    return records | governing_records
 
 
-def _commits(holdings: Holdings) -> Iterator[SignedRecord]:
+def _epoch_commits(holdings: Holdings) -> Iterator[SignedRecord]:
     """The commits that chose the epochs.
 
-    They are chosen among all that are held, as a reader chooses among those of the bundle. So a commit that is a target
-    changes nothing.
+    They are selected from all held commits, in the way that a verifier selects from the commits of the bundle. So both
+    select the same commits, even if a further commit is a target.
     """
-    held = [record.record for record in holdings.state.of_kind("commit")]
-    for before, state in pairwise(holdings.epochs.values()):
-        if before.has_ballots:
-            yield from commits_of(before, state.id, (*state.commits, *held))
+    commits = [record.record for record in holdings.state.of_kind("commit")]
+    for previous, epoch in pairwise(holdings.epochs.values()):
+        if previous.has_ballots:
+            yield from commits_of(previous, epoch.id, (*epoch.commits, *commits))

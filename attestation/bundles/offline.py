@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import pairwise
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -48,8 +48,26 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Told: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
-_Judged: TypeAlias = dict[tuple[object, ...], tuple[Case, Judgement, Vote]]
-"""The cases that were judged, by everything that a case depends on. Members vote on the same case."""
+
+
+class _CaseKey(NamedTuple):
+    """Everything that a case depends on."""
+
+    intent: bytes
+    ask: bytes
+    epoch: bytes
+    engine: bytes
+    adverse: tuple[bytes, ...]
+
+
+class _JudgedCase(NamedTuple):
+    case: Case
+    judgement: Judgement
+    expected_vote: Vote
+
+
+_JudgedCases: TypeAlias = dict[_CaseKey, _JudgedCase]
+"""The cases that were judged already. Several members vote on the same case, which is judged only once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,18 +117,18 @@ class Report:
     vouched: tuple[Vouching, ...] = ()
 
 
-def _untold(stage: str, done: int, total: int) -> None:
+def _ignore_progress(stage: str, done: int, total: int) -> None:
     del stage, done, total
 
 
 def verify_bundle(
-    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], told: Told = _untold
+    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: Told = _ignore_progress
 ) -> Report:
     """Verify a bundle under roots.
 
     Args:
         engines: the engines that can judge again. If another engine cast one of the votes, the level is `signed`.
-        told: called with the progress, for display only.
+        progress: called as the verification goes on, for display only.
 
     Raises:
         DecodeError: the data is not a bundle.
@@ -118,119 +136,138 @@ def verify_bundle(
     """
     bundle = decode_bundle(data)
     epochs = _pinned_epochs(bundle, roots)
-    told("verifying signatures", 0, len(bundle.records))
-    holdings = _verified(bundle, epochs.values())
-    held = _closure(bundle, holdings, epochs)
-    _require_rules(held, epochs)
-    carrying = _carrying(bundle.targets, held)
-    certificates = Certificates(held)
+    progress("verifying signatures", 0, len(bundle.records))
+    holdings = _verify_records(bundle, epochs.values())
+    records = _closure(bundle, holdings, epochs)
+    _require_rules(records, epochs)
+    carrying = _ids_to_check(bundle.targets, records)
+    certificates = Certificates(records)
     for done, record_id in enumerate(sorted(carrying)):
-        told("checking rules", done, len(carrying))
-        _check(held[record_id], held, epochs, certificates)
-    _check_slots(held, carrying)
-    rejudged, why = _rejudge(held, carrying, holdings, epochs, engines, told)
-    code = {} if why else _code_behind(bundle.targets, held, holdings, epochs)
-    made = only(Actuation, map(held.get, sorted(carrying)))
-    vouched = [] if why else _vouched(made, held, holdings)
+        progress("checking rules", done, len(carrying))
+        _check_record(records[record_id], records, epochs, certificates)
+    _check_slots(records, carrying)
+    rejudged, why_not_rejudged = _rejudge(records, carrying, holdings, epochs, engines, progress)
+    code = {} if why_not_rejudged else _code_behind(bundle.targets, records, holdings, epochs)
+    versions = only(Actuation, map(records.get, sorted(carrying)))
+    vouched = [] if why_not_rejudged else _vouchings_of(versions, records, holdings)
     return Report(
-        level="signed" if why else "re-judged",
+        level="signed" if why_not_rejudged else "re-judged",
         coalition=bundle.coalition,
         epoch_number=max(state.number for state in epochs.values()),
-        records=len(held),
+        records=len(records),
         votes_rejudged=rejudged,
-        why_not_rejudged=why,
-        kinds=dict(sorted(Counter(record.header.kind for record in held.values()).items())),
+        why_not_rejudged=why_not_rejudged,
+        kinds=dict(sorted(Counter(record.header.kind for record in records.values()).items())),
         targets=tuple(
-            _describe(held[target], held, epochs) | code.get(target, {}) for target in bundle.targets
+            _describe(records[target], records, epochs) | code.get(target, {}) for target in bundle.targets
         ),
-        notes=tuple(_notes((held[i].body for i in carrying), epochs)),
+        notes=tuple(_late_permit_notes((records[record_id].body for record_id in carrying), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
-        crossed_into=tuple(sorted(_crossed_into(made, held, vouched))),
-        vouched=tuple(each for _, each in vouched),
+        crossed_into=tuple(sorted(_crossed_into(versions, records, vouched))),
+        vouched=tuple(vouching for _, vouching in vouched),
     )
 
 
 def _code_behind(
     targets: Iterable[bytes],
-    held: dict[bytes, AnyRecord],
+    records: dict[bytes, AnyRecord],
     holdings: Holdings,
     epochs: dict[bytes, EpochState],
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
-    found, by_permit = dict[bytes, dict[str, str]](), dict[bytes, list[Counted]]()
-    for made in only(Actuation, map(held.get, targets)):
-        body, permit = made.body, held[made.body.permit].as_a(Permit)
-        for index, group in enumerate(held[body.intent].as_a(Intent).body.classes):
-            if group.source and group.asset == body.asset and group.index_of(body.partition) is not None:
-                if permit.id not in by_permit:
-                    governance = holdings.governance_at(epochs[permit.body.epoch], (b"", Edition.FOURTH))
-                    votes = only(Vote, map(held.get, permit.body.votes))
-                    by_permit[permit.id] = counted_by(
-                        case_of(v, held, governance) for v in votes if governance
-                    )
-                code = by_permit[permit.id][index]
-                found[made.id] = {
-                    "code_digest": group.source.hex(),
-                    "authors": ", ".join(code.facts().authors),
-                    "reviewers": ", ".join(code.facts().reviewers),
-                    "forge_reviews": ", ".join(
-                        each.chain.subject for each in code.reviews if not each.by_person
-                    ),
-                }
-    return found
+    descriptions: dict[bytes, dict[str, str]] = {}
+    by_permit: dict[bytes, list[Counted]] = {}
+    for version in only(Actuation, map(records.get, targets)):
+        body, permit = version.body, records[version.body.permit].as_a(Permit)
+        for index, group in enumerate(records[body.intent].as_a(Intent).body.classes):
+            if not group.source:
+                continue
+            includes_version = group.asset == body.asset and group.index_of(body.partition) is not None
+            if not includes_version:
+                continue
+            if permit.id not in by_permit:
+                governance = holdings.governance_at(epochs[permit.body.epoch], (b"", Edition.FOURTH))
+                votes = only(Vote, map(records.get, permit.body.votes))
+                cases = (case_of(vote, records, governance) for vote in votes if governance)
+                by_permit[permit.id] = counted_by(cases)
+            code = by_permit[permit.id][index]
+            forges = (review.chain.subject for review in code.reviews if not review.by_person)
+            descriptions[version.id] = {
+                "code_digest": group.source.hex(),
+                "authors": ", ".join(code.facts().authors),
+                "reviewers": ", ".join(code.facts().reviewers),
+                "forge_reviews": ", ".join(forges),
+            }
+    return descriptions
 
 
 def counted_by(cases: Iterable[Case]) -> list[Counted]:
-    """For each class: the statements about its code that count in all of some cases. A voter may know a withdrawal."""
-    different = {(case.ask.id, *(each.id for each in case.candidates)): case for case in cases}
-    found: list[Counted] = []
-    for first, *others in zip(*map(code_counted, different.values()), strict=True):
-        authors = tuple(each for each in first.authorships if all(each in one.authorships for one in others))
-        reviews = tuple(each for each in first.reviews if all(each in one.reviews for one in others))
-        found.append(Counted(first.writer, authors, reviews))
-    return found
+    """For each class: the statements about its code that count in every one of these cases.
+
+    The cases of one ask can differ, because a voter may know that a statement was withdrawn.
+    """
+    distinct_cases = {(case.ask.id, *(record.id for record in case.candidates)): case for case in cases}
+    by_class: list[Counted] = []
+    for first, *others in zip(*map(code_counted, distinct_cases.values()), strict=True):
+        authorships, reviews = first.authorships, first.reviews
+        for other in others:
+            authorships = tuple(authorship for authorship in authorships if authorship in other.authorships)
+            reviews = tuple(review for review in reviews if review in other.reviews)
+        by_class.append(Counted(first.writer, authorships, reviews))
+    return by_class
 
 
-def _vouched(
-    made: Iterable[VerifiedRecord[Actuation]], held: Mapping[bytes, AnyRecord], holdings: Holdings
+def _vouchings_of(
+    versions: Iterable[VerifiedRecord[Actuation]], records: Mapping[bytes, AnyRecord], holdings: Holdings
 ) -> list[tuple[bytes, Vouching]]:
-    """The vouchers under which data crossed into some versions, each with the id of the version's intent."""
-    found: list[tuple[bytes, Vouching]] = []
+    """The vouchers under which data crossed into these versions, each with the id of the version's intent."""
+    vouched: list[tuple[bytes, Vouching]] = []
 
     @cache
     def governance_at(epoch: bytes) -> Governance | None:
         return holdings.governance_at(holdings.epochs[epoch], (b"", Edition.FOURTH))
 
-    filled: dict[tuple[bytes, str], dict[int, ItemClass]] = {}
-    for version in made:
-        if (item := read_version(version.body, held.get)) is not None and item.group.crossings:
-            filled.setdefault((version.body.permit, version.body.asset), {})[item.claim.index] = item.group
-    for (permit_id, asset), classes in sorted(filled.items()):
-        permit, groups = held[permit_id].as_a(Permit).body, list(classes.values())
-        origins = {each.origin for group in groups for each in group.crossings if each.vouched}
-        if origins and (governance := governance_at(permit.epoch)) is not None:
-            said = vouchings(permit, groups, held.get, governance)
-            found += (
-                (permit.intent, each) for each in said if each.asset == asset and origins & {*each.origins}
-            )
-    return sorted(found, key=lambda each: (each[1].asset, each[1].by.record.body.not_after))
+    crossing_classes: dict[tuple[bytes, str], dict[int, ItemClass]] = {}
+    for version in versions:
+        permitted = read_version(version.body, records.get)
+        if permitted is not None and permitted.group.crossings:
+            classes = crossing_classes.setdefault((version.body.permit, version.body.asset), {})
+            classes[permitted.claim.index] = permitted.group
+    for (permit_id, asset), classes in sorted(crossing_classes.items()):
+        permit, groups = records[permit_id].as_a(Permit).body, list(classes.values())
+        origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
+        if not origins:
+            continue
+        governance = governance_at(permit.epoch)
+        if governance is None:
+            continue
+        vouched += (
+            (permit.intent, vouching)
+            for vouching in vouchings(permit, groups, records.get, governance)
+            if vouching.asset == asset and not origins.isdisjoint(vouching.origins)
+        )
+    return sorted(vouched, key=lambda pair: (pair[1].asset, pair[1].by.record.body.not_after))
 
 
 def _crossed_into(
-    made: Iterable[VerifiedRecord[Actuation]],
-    held: Mapping[bytes, AnyRecord],
+    versions: Iterable[VerifiedRecord[Actuation]],
+    records: Mapping[bytes, AnyRecord],
     vouched: Iterable[tuple[bytes, Vouching]],
 ) -> set[str]:
-    """The assets among some versions that have a crossing without a voucher."""
-    assets = {(each.body.intent, each.body.asset) for each in made}
-    covered = {(intent, each.asset, origin) for intent, each in vouched for origin in each.origins}
-    return {
-        group.asset
-        for i in {intent for intent, _ in assets}
-        for group in held[i].as_a(Intent).body.classes
-        if (i, group.asset) in assets
-        and any((i, group.asset, c.origin) not in covered for c in group.crossings)
-    }
+    """The assets of these versions that have a crossing without a voucher."""
+    outputs = {(version.body.intent, version.body.asset) for version in versions}
+    vouched_origins: dict[tuple[bytes, str], set[bytes]] = {}
+    for intent_id, vouching in vouched:
+        vouched_origins.setdefault((intent_id, vouching.asset), set()).update(vouching.origins)
+    assets: set[str] = set()
+    for intent_id in {intent for intent, _ in outputs}:
+        for group in records[intent_id].as_a(Intent).body.classes:
+            if (intent_id, group.asset) not in outputs:
+                continue
+            covered = vouched_origins.get((intent_id, group.asset), ())
+            if any(crossing.origin not in covered for crossing in group.crossings):
+                assets.add(group.asset)
+    return assets
 
 
 def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembersChanged]:
@@ -239,14 +276,13 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
         old, new = before.members, after.members
         joined = tuple(sorted(new.keys() - old.keys()))
         left = tuple(sorted(old.keys() - new.keys()))
-        rekeyed = tuple(
-            each for each in sorted(old.keys() & new.keys()) if set(old[each].keys) != set(new[each].keys)
-        )
+        stayed = sorted(old.keys() & new.keys())
+        rekeyed = tuple(member for member in stayed if set(old[member].keys) != set(new[member].keys))
         if joined or left or rekeyed:
             yield MembersChanged(after.number, after.body.started, joined, left, rekeyed)
 
 
-def _notes(carrying: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
+def _late_permit_notes(carrying: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
     """Notes on permits of an epoch from after the next epoch was drafted.
 
     Either the members signed the next epoch slowly, or somebody used old keys.
@@ -272,7 +308,7 @@ def _pinned_epochs(bundle: Bundle, roots: Roots) -> dict[bytes, EpochState]:
         raise VerificationError(
             "roots_other", "the bundle is of another coalition than the roots", bundle.coalition
         )
-    states = _chain(bundle)
+    states = _epoch_chain(bundle)
     if roots.epoch_number >= len(states):
         detail = f"the bundle ends at epoch {states[-1].number}, the roots pin epoch {roots.epoch_number}"
         raise VerificationError("pin_not_reached", detail, states[-1].id)
@@ -281,19 +317,21 @@ def _pinned_epochs(bundle: Bundle, roots: Roots) -> dict[bytes, EpochState]:
     return {state.id: state for state in states}
 
 
-def _chain(bundle: Bundle) -> tuple[EpochState, ...]:
+def _epoch_chain(bundle: Bundle) -> tuple[EpochState, ...]:
     """The epochs of the bundle, verified with the commits among its records."""
     return chain(bundle.epochs, (record for record in bundle.records if record.header.kind == "commit"))
 
 
-def _verified(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
+def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
     """All records, verified under the keys of the chain."""
     holdings = Holdings({b"": max(Edition)}, examines=False)
     for state in epochs:
         holdings.adopt(state.verified.record, commits=state.commits)
     # Records that vouch for keys come first, so that no record has to wait for its authority.
-    vouching = [r for r in bundle.records if r.header.kind in ("node_certificate", "credential")]
-    admission = holdings.admit((*vouching, *bundle.records))
+    authorities = [
+        record for record in bundle.records if record.header.kind in ("node_certificate", "credential")
+    ]
+    admission = holdings.admit((*authorities, *bundle.records))
     if admission.rejected:
         record, problem = admission.rejected[0]
         if isinstance(problem, VerificationError):
@@ -307,26 +345,26 @@ def _verified(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
 
 def _closure(bundle: Bundle, holdings: Holdings, epochs: dict[bytes, EpochState]) -> dict[bytes, AnyRecord]:
     """The records that the targets depend on. The bundle must hold exactly these."""
-    held = records_behind(bundle.targets, holdings)
-    chosen_by = {each.id for state in epochs.values() for each in state.commits}
-    held |= {i: commit for i in chosen_by if (commit := holdings.peek(i)) is not None}
+    records = records_behind(bundle.targets, holdings)
+    commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
+    records |= {commit.id: commit for commit in map(holdings.peek, commit_ids) if commit is not None}
     for record in bundle.records:
-        if record.id not in held:
+        if record.id not in records:
             raise VerificationError("record_foreign", "no target depends on it", record.id)
-    if any(vote.body.epoch not in epochs for vote in only(Vote, held.values())):
+    if any(vote.body.epoch not in epochs for vote in only(Vote, records.values())):
         raise VerificationError("epoch_missing", "a vote names an epoch that is not in the chain")
-    return held
+    return records
 
 
-def _require_rules(held: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]) -> None:
+def _require_rules(records: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]) -> None:
     """Require that the rules of owners and of the epochs' policies compile.
 
     This runs after the closure, so that no time is spent on records that do not belong to the bundle.
     """
-    named = {digest for state in epochs.values() for digest in state.body.policies}
-    for record_id in sorted(held):
-        record = held[record_id]
-        if record.header.kind == "policy" and record.header.body.digest not in named:
+    epoch_policies = {digest for state in epochs.values() for digest in state.body.policies}
+    for record_id in sorted(records):
+        record = records[record_id]
+        if record.header.kind == "policy" and record.header.body.digest not in epoch_policies:
             continue
         try:
             require_rules(record)
@@ -334,27 +372,27 @@ def _require_rules(held: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]
             raise VerificationError("record_unreadable", str(exc), record_id) from exc
 
 
-def _carrying(targets: Iterable[bytes], held: dict[bytes, AnyRecord]) -> frozenset[bytes]:
+def _ids_to_check(targets: Iterable[bytes], records: dict[bytes, AnyRecord]) -> frozenset[bytes]:
     """The records that the targets rest on. These have to be valid themselves.
 
     Records that an ask relied on, or that a vote counted against it, may be invalid. This can be the reason why a
     target is a refusal.
     """
     carrying: set[bytes] = set()
-    ahead = list(targets)
-    while ahead:
-        record_id = ahead.pop()
+    pending = list(targets)
+    while pending:
+        record_id = pending.pop()
         if record_id not in carrying:
             carrying.add(record_id)
-            ahead += _stands_on(held[record_id], held)
+            pending += _rests_on(records[record_id], records)
     return frozenset(carrying)
 
 
-def _stands_on(record: AnyRecord, held: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
+def _rests_on(record: AnyRecord, records: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
     body = record.body
     match body:
         case Permit():
-            return (*body.votes, *_inputs_of(body, held))
+            return (*body.votes, *_inputs_of(body, records))
         case Refusal():
             return body.votes
         case Start():
@@ -365,25 +403,25 @@ def _stands_on(record: AnyRecord, held: dict[bytes, AnyRecord]) -> tuple[bytes, 
             return ()
 
 
-def _inputs_of(permit: Permit, held: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
+def _inputs_of(permit: Permit, records: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
     """The inputs of the classes that a permit claims, if its ask relied on them."""
-    intent, ask = held[permit.intent].body, held[permit.ask].body
+    intent, ask = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(ask, Ask):
         return ()
-    classes = [intent.classes[c.index] for c in permit.claims if c.index < len(intent.classes)]
-    named = {i for group in classes for i in group.all_inputs()}
-    return tuple(named if ask.lineage else named.intersection(ask.relied))
+    classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
+    input_ids = {input_id for group in classes for input_id in group.all_inputs()}
+    return tuple(input_ids if ask.lineage else input_ids.intersection(ask.relied))
 
 
-def _raise(problem: Finding | None, record: AnyRecord) -> None:
+def _raise_problem(problem: Finding | None, record: AnyRecord) -> None:
     if problem is not None:
-        parameters = ", ".join(f"{k}={v}" for k, v in sorted(problem.cause.parameters.items()))
+        parameters = ", ".join(f"{name}={value}" for name, value in sorted(problem.cause.parameters.items()))
         raise VerificationError(problem.cause.code, parameters or record.header.kind, record.id)
 
 
-def _check(
+def _check_record(
     record: AnyRecord,
-    held: dict[bytes, AnyRecord],
+    records: dict[bytes, AnyRecord],
     epochs: dict[bytes, EpochState],
     certificates: Certificates,
 ) -> None:
@@ -392,18 +430,18 @@ def _check(
     match body:
         case Permit() | Refusal():
             epoch = epochs.get(body.epoch)
-            intent = held[body.intent]
-            ask = held[body.ask]
+            intent = records[body.intent]
+            ask = records[body.ask]
             if epoch is None or not is_a(intent, Intent) or not is_a(ask, Ask):
                 raise VerificationError("permit_wrong", "names no intent, ask or epoch", record.id)
             if ask.body.intent != intent.id or ask.body.t != body.t or ask.member != intent.member:
                 raise VerificationError("ask_mixed", "the ask is not about the intent", record.id)
             if is_a(record, Permit):
-                _raise(certificates.problem(record, intent, held, epoch), record)
+                _raise_problem(certificates.problem(record, intent, records, epoch), record)
             else:
-                _raise(refusal_problem(record.as_a(Refusal), intent, held, epoch), record)
+                _raise_problem(refusal_problem(record.as_a(Refusal), intent, records, epoch), record)
         case Start():
-            permit = held[body.permit]
+            permit = records[body.permit]
             if not isinstance(permit.body, Permit) or permit.member != record.member:
                 raise VerificationError("start_foreign", "under a permit of another", record.id)
             if permit.body.intent != body.intent:
@@ -411,53 +449,53 @@ def _check(
             if record.header.at >= permit.body.expires:
                 raise VerificationError("permit_expired", "started after the permit's end", record.id)
         case Actuation():
-            _check_actuation(record.as_a(Actuation), held, epochs, certificates)
+            _check_actuation(record.as_a(Actuation), records, epochs, certificates)
         case _:
             pass
 
 
 def _check_actuation(
     record: VerifiedRecord[Actuation],
-    held: dict[bytes, AnyRecord],
+    records: dict[bytes, AnyRecord],
     epochs: dict[bytes, EpochState],
     certificates: Certificates,
 ) -> None:
     body = record.body
-    permit, intent = held[body.permit], held[body.intent]
-    _raise(actuation_problem(record, permit, intent, held, epochs, certificates.problem), record)
+    permit, intent = records[body.permit], records[body.intent]
+    _raise_problem(actuation_problem(record, permit, intent, records, epochs, certificates.problem), record)
     for input_id in body.inputs:
-        found = held[input_id]
-        if not isinstance(found.body, Actuation) or found.header.outcome != "promoted":
+        version = records[input_id]
+        if not isinstance(version.body, Actuation) or version.header.outcome != "promoted":
             raise VerificationError("input_not_promoted", "names an input that is none", record.id)
 
 
-def _check_slots(held: dict[bytes, AnyRecord], carrying: frozenset[bytes]) -> None:
+def _check_slots(records: dict[bytes, AnyRecord], carrying: frozenset[bytes]) -> None:
     """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
     slots: dict[Slot, bytes] = {}
     for record_id in sorted(carrying):
-        slot = slot_of(held[record_id])
+        slot = slot_of(records[record_id])
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
             raise VerificationError("slot_twice", f"as record {slots[slot].hex()[:16]}", record_id)
 
 
 def _rejudge(
-    held: dict[bytes, AnyRecord],
+    records: dict[bytes, AnyRecord],
     carrying: frozenset[bytes],
     holdings: Holdings,
     epochs: dict[bytes, EpochState],
     engines: Mapping[bytes, Edition],
-    told: Told,
+    progress: Told,
 ) -> tuple[int, str]:
     """Judge again every vote that the targets rest on.
 
     Returns the number of votes that were judged, and the reason if some were not.
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
-    judged: _Judged = {}
+    judged: _JudgedCases = {}
     count = 0
-    votes = only(Vote, map(held.get, sorted(carrying)))
+    votes = only(Vote, map(records.get, sorted(carrying)))
     for vote in votes:
-        told("judging votes again", count, len(votes))
+        progress("judging votes again", count, len(votes))
         engine = vote.body.engine
         if engine not in engines:
             return count, "judged by an engine that is not known here"
@@ -467,27 +505,32 @@ def _rejudge(
             if governance is None:
                 raise VerificationError("record_missing", "taxonomy or policy of its epoch", vote.id)
             compiled[vote.body.epoch, engine] = governance
-        _rejudge_vote(vote, held, governance, judged)
+        _rejudge_vote(vote, records, governance, judged)
         count += 1
     return count, ""
 
 
-def case_of(vote: VerifiedRecord[Vote], held: Mapping[bytes, AnyRecord], governance: Governance) -> Case:
+def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance) -> Case:
     """The case that a vote was cast on, from the records of a bundle."""
-    ask, intent = held[vote.body.ask].as_a(Ask), held[vote.body.intent].as_a(Intent)
-    relied, _ = relied_on(ask.body, intent, held.get)
+    ask, intent = records[vote.body.ask].as_a(Ask), records[vote.body.intent].as_a(Intent)
+    relied, _ = relied_on(ask.body, intent, records.get)
     relied.pop(vote.body.intent, None)
-    authorities = {r.authority for r in (intent, ask, *relied.values())}
-    authorities |= {i for under in authorities_of_inputs(relied, held.get).values() for i in under}
-    against = tuple(held[i] for i in vote.body.adverse)
+    authorities = {record.authority for record in (intent, ask, *relied.values())}
+    input_authorities = authorities_of_inputs(relied, records.get)
+    authorities |= {authority for authority_ids in input_authorities.values() for authority in authority_ids}
+    adverse = tuple(records[record_id] for record_id in vote.body.adverse)
     return Case(
         governance=governance,
         intent=intent,
         ask=ask,
         relied=relied,
-        candidates=against,
-        known={i: held[i] for i in authorities if i is not None and i in held},
-        links=links_above((*against, *relied.values()), held.get),
+        candidates=adverse,
+        known={
+            record_id: records[record_id]
+            for record_id in authorities
+            if record_id is not None and record_id in records
+        },
+        links=links_above((*adverse, *relied.values()), records.get),
     )
 
 
@@ -503,26 +546,29 @@ def read_unpinned(
         DecodeError, VerificationError: as `verify_bundle`.
     """
     bundle = decode_bundle(data)
-    epochs = {state.id: state for state in _chain(bundle)}
-    holdings = _verified(bundle, epochs.values())
-    held = _closure(bundle, holdings, epochs)
-    compiled = {i: holdings.governance_at(state, (b"", edition)) for i, state in epochs.items()}
-    return held, {i: governance for i, governance in compiled.items() if governance is not None}
+    epochs = {state.id: state for state in _epoch_chain(bundle)}
+    holdings = _verify_records(bundle, epochs.values())
+    records = _closure(bundle, holdings, epochs)
+    compiled = {epoch_id: holdings.governance_at(state, (b"", edition)) for epoch_id, state in epochs.items()}
+    return records, {
+        epoch_id: governance for epoch_id, governance in compiled.items() if governance is not None
+    }
 
 
 def _rejudge_vote(
-    vote: VerifiedRecord[Vote], held: dict[bytes, AnyRecord], governance: Governance, judged: _Judged
+    vote: VerifiedRecord[Vote], records: dict[bytes, AnyRecord], governance: Governance, judged: _JudgedCases
 ) -> None:
+    """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
     body = vote.body
-    if not isinstance(held[body.intent].body, Intent) or not isinstance(held[body.ask].body, Ask):
+    if not isinstance(records[body.intent].body, Intent) or not isinstance(records[body.ask].body, Ask):
         raise VerificationError("vote_wrong", "it names no intent, or no ask", vote.id)
-    key = (body.intent, body.ask, body.epoch, body.engine, body.adverse)
+    key = _CaseKey(body.intent, body.ask, body.epoch, body.engine, body.adverse)
     if key not in judged:
-        case = case_of(vote, held, governance)
+        case = case_of(vote, records, governance)
         judgement = judge(case)
         if isinstance(judgement, Fault):
             raise VerificationError("judgement_fault", judgement.code, vote.id)
-        judged[key] = case, judgement, vote_body(case, judgement)
+        judged[key] = _JudgedCase(case, judgement, vote_body(case, judgement))
     case, judgement, expected = judged[key]
     if encode(msgspec.structs.replace(expected, salt=body.salt)) == vote.record.body_bytes:
         return
@@ -549,7 +595,7 @@ def _bytes_of(value: Any) -> bytes:
 
 
 def _describe(
-    record: AnyRecord, held: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]
+    record: AnyRecord, records: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]
 ) -> dict[str, str]:
     body = record.body
     described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
@@ -558,12 +604,13 @@ def _describe(
     if record.header.governance is not None:
         described["tier"] = str(record.header.governance.tier)
     if isinstance(body, Misbehaviour):
-        shown = with_two_histories(body, [each.body for each in only(NodeCertificate, held.values())])
-        accused = accused_by(body) if shown is None else [member_of(shown.certificate.node)]
+        certificates = [certificate.body for certificate in only(NodeCertificate, records.values())]
+        forked_log = with_two_histories(body, certificates)
+        accused = accused_by(body) if forked_log is None else [member_of(forked_log.certificate.node)]
         described |= {"rule": body.rule, "accused": ", ".join(sorted(accused))}
     if record.header.outcome is not None:
         described["outcome"] = record.header.outcome
-    decision = held[body.permit].body if isinstance(body, Actuation | Start) else body
+    decision = records[body.permit].body if isinstance(body, Actuation | Start) else body
     if isinstance(decision, Permit | Refusal):
         described["epoch"] = str(epochs[decision.epoch].number)
     return described

@@ -63,7 +63,7 @@ from comity.protocol.execution import (
     Transition,
 )
 from comity.protocol.extracts import source_of
-from comity.protocol.governance import Credential, OwnerPolicy, ReferenceValues
+from comity.protocol.governance import AssetRule, Credential, OwnerPolicy, ReferenceValues
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
@@ -80,19 +80,19 @@ from comity.protocol.vouchers import VOUCHER, Voucher
 
 
 @dataclass(frozen=True, slots=True)
-class _Read:
+class _InputReading:
     """The result of reading one input: the input, its state's canonical bytes, and the findings about it.
 
-    If the input cannot be used, `found` is None, and the findings say what is wrong or missing.
+    If the input cannot be used, `usable` is None, and the findings say what is wrong or missing.
     """
 
-    found: Input | None
+    usable: Input | None
     state: bytes
     findings: tuple[Finding, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class _Bearing:
+class _CaseFacts:
     """The facts that apply to every class of a case."""
 
     case: Case
@@ -109,7 +109,7 @@ class _Bearing:
     statements: Mapping[bytes | None, list[Signed]]
     """The statements about code, by the digests of code for which they may count."""
     vouchers: Vouchers
-    inputs_read: dict[bytes, _Read] = field(default_factory=dict[bytes, "_Read"])
+    inputs_read: dict[bytes, _InputReading] = field(default_factory=dict[bytes, "_InputReading"])
 
 
 def judge(case: Case) -> Judgement | Fault:
@@ -120,31 +120,36 @@ def judge(case: Case) -> Judgement | Fault:
     alone = _judge_once(case, NOTHING)
     if isinstance(alone, Fault):
         return alone
-    adverse, classes = _adverse(case), alone
+    adverse, classes = _weigh_candidates(case), alone
     if adverse.counts():
         against = _judge_once(case, adverse)
         if isinstance(against, Fault):
             return against
         groups = case.intent.body.classes
-        classes = tuple(_both(*three) for three in zip(alone, against, groups, strict=True))
-    classes = tuple(_compact(_bounded(working)) for working in classes)
+        classes = tuple(
+            _meet_judgements(without_adverse, with_adverse, group)
+            for without_adverse, with_adverse, group in zip(alone, against, groups, strict=True)
+        )
+    classes = tuple(_compact(_refuse_overflow(working)) for working in classes)
     working = Working(classes=classes, adverse=adverse.ids)
-    return Judgement(tuple(w.judgement for w in classes), adverse.ids, working, _expires(case, adverse))
+    judgements = tuple(class_working.judgement for class_working in classes)
+    return Judgement(judgements, adverse.ids, working, _expires(case, adverse))
 
 
 def code_counted(case: Case) -> list[Counted]:
     """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
-    bearing = _bearing(case, adverse if (adverse := _adverse(case)).counts() else NOTHING)
-    return [_counted(bearing, group) for group in case.intent.body.classes]
+    adverse = _weigh_candidates(case)
+    facts = _case_facts(case, adverse if adverse.counts() else NOTHING)
+    return [_counted_statements(facts, group) for group in case.intent.body.classes]
 
 
-def _adverse(case: Case) -> Adverse:
+def _weigh_candidates(case: Case) -> Adverse:
     return weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
 
 
-def _counted(bearing: _Bearing, group: ItemClass) -> Counted:
-    intent, signed = bearing.case.intent, bearing.statements.get(group.source, ())
-    return Counted(intent.member) if bearing.chain is None else counted(signed, intent, group, bearing.chain)
+def _counted_statements(facts: _CaseFacts, group: ItemClass) -> Counted:
+    intent, signed = facts.case.intent, facts.statements.get(group.source, ())
+    return Counted(intent.member) if facts.chain is None else counted(signed, intent, group, facts.chain)
 
 
 def _expires(case: Case, adverse: Adverse) -> int:
@@ -169,7 +174,7 @@ def _expires(case: Case, adverse: Adverse) -> int:
     return min(end for end in ends if end > t)
 
 
-def _both(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> ClassWorking:
+def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> ClassWorking:
     """The meet of judging without and with the adverse records; the state follows the ask alone.
 
     The owners to be heard are those of both judgements: an owner that withdrew a standing consent is heard again.
@@ -196,22 +201,24 @@ def _both(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> Class
 
 
 def _judge_once(case: Case, adverse: Adverse) -> tuple[ClassWorking, ...] | Fault:
-    bearing = _bearing(case, adverse)
+    """Judge the classes in their order, because a class may be made from the outputs of earlier classes."""
+    facts = _case_facts(case, adverse)
     workings: list[ClassWorking] = []
-    made: list[Parent] = []
+    outputs: list[Parent] = []
     for index, group in enumerate(case.intent.body.classes):
-        working = _judge_class(bearing, index, group, made)
+        working = _judge_class(facts, index, group, outputs)
         if isinstance(working, Fault):
             return working
         workings.append(working)
     return tuple(workings)
 
 
-def _bearing(case: Case, adverse: Adverse) -> _Bearing:
+def _case_facts(case: Case, adverse: Adverse) -> _CaseFacts:
     """Steps 1 to 4: the ask, the credential, the requester, the evidence, the approvals."""
     governance, intent, t = case.governance, case.intent, case.ask.body.t
     struck = adverse.struck
-    relied = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in struck}
+    records = {**case.relied, **adverse.added}
+    relied = {record_id: record for record_id, record in records.items() if record_id not in struck}
     findings = Findings()
     findings.extend(_ask_findings(case, struck))
     if adverse.overflows:
@@ -220,42 +227,44 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
     chain = read_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
     ticketed = case.granted.ticket
     if isinstance(chain, Finding):
-        hit = intent.body.credential in case.relied and intent.body.credential not in relied
-        findings.add(refuse("credential_revoked", id=short(intent.body.credential)) if hit else chain)
-        held = None
+        is_revoked = intent.body.credential in case.relied and intent.body.credential not in relied
+        findings.add(refuse("credential_revoked", id=short(intent.body.credential)) if is_revoked else chain)
+        valid_chain = None
     else:
-        held = chain
+        valid_chain = chain
         if chain.subject != intent.body.requester or chain.links[0].member != intent.member:
             findings.add(refuse("requester_wrong", wanted=intent.body.requester, subject=chain.subject))
         if not ticketed:
             ticket = ticket_for(intent, chain, relied, t)
-            findings.add(ticket if isinstance(ticket, Finding) else None)
+            if isinstance(ticket, Finding):
+                findings.add(ticket)
             ticketed = isinstance(ticket, VerifiedRecord)
-    appraisal, spliced = appraise(intent, relied, governance.epoch, t, governance.edition)
-    findings.add(spliced)
+    appraisal, evidence_problem = appraise(intent, relied, governance.epoch, t, governance.edition)
+    findings.add(evidence_problem)
     if struck and governance.edition >= Edition.THIRD:
         # The state follows from the ask alone, so it would have the tier that the struck records have given.
         alone, _ = appraise(intent, case.relied, governance.epoch, t, governance.edition)
-        findings.add(defer("evidence_struck", tier=alone.tier) if alone.tier > appraisal.tier else None)
+        if alone.tier > appraisal.tier:
+            findings.add(defer("evidence_struck", tier=alone.tier))
     vouchers = Vouchers(case, relied)
     if struck and vouchers.held != Vouchers(case, case.relied).held:
         # For the same reason, the state would say that the data are vouched for.
         findings.add(defer("voucher_struck"))
-    about_code = _statements(case, relied, appraisal)
+    about_code = _statements_by_digest(case, relied, appraisal)
     if case.granted.tier > appraisal.tier:
         appraisal = EvidenceResult(case.granted.tier, freshness=appraisal.freshness)
     approvals, notes = (
-        approvals_for(intent, held, relied, governance.epoch, governance.taxonomy, t)
-        if held is not None
+        approvals_for(intent, valid_chain, relied, governance.epoch, governance.taxonomy, t)
+        if valid_chain is not None
         else (frozenset[str](), ())
     )
-    return _Bearing(
+    return _CaseFacts(
         case=case,
         adverse=adverse,
         relied=relied,
         certificates=Certificates(relied),
         findings=tuple(findings.found),
-        chain=held,
+        chain=valid_chain,
         ticketed=ticketed,
         appraisal=appraisal,
         approvals=approvals | case.granted.approvals,
@@ -266,30 +275,32 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
     )
 
 
-def _statements(
+def _statements_by_digest(
     case: Case, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[Signed]]:
     """Step 4: the statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
-    about: dict[bytes | None, list[Signed]] = {}
-    if case.governance.edition >= Edition.FOURTH:
-        for each in statements(relied, case.governance, case.ask.body.t):
-            for source in set(each.record.header.subject):
-                if not appraisal.tier or source in appraisal.sources:
-                    about.setdefault(source, []).append(each)
-    return about
+    if case.governance.edition < Edition.FOURTH:
+        return {}
+    by_digest: dict[bytes | None, list[Signed]] = {}
+    for statement in statements(relied, case.governance, case.ask.body.t):
+        for digest in set(statement.record.header.subject):
+            if not appraisal.tier or digest in appraisal.sources:
+                by_digest.setdefault(digest, []).append(statement)
+    return by_digest
 
 
-def _code(
-    bearing: _Bearing, group: ItemClass, sources: Iterable[Source]
+def _code_facts(
+    facts: _CaseFacts, group: ItemClass, sources: Iterable[Source]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
     """Step 7: the facts about the code of a class, and the ids of the statements that they follow from."""
-    case, intent = bearing.case, bearing.case.intent
+    case, intent = facts.case, facts.case.intent
     if case.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
-    found = _counted(bearing, group)
-    supposed = case.granted.reviewed(intent.member, {o for each in sources for o in each.state.owners})
-    ids = sorted(each.record.id for each in (*found.authorships, *found.reviews))
-    return found.facts().with_reviews(supposed), tuple(ids)
+    about_code = _counted_statements(facts, group)
+    owners = {owner for source in sources for owner in source.state.owners}
+    supposed_reviews = case.granted.reviewed(intent.member, owners)
+    ids = sorted(statement.record.id for statement in (*about_code.authorships, *about_code.reviews))
+    return about_code.facts().with_reviews(supposed_reviews), tuple(ids)
 
 
 def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
@@ -299,7 +310,8 @@ def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
     findings: list[Finding] = []
     if ask.body.intent != intent.id or ask.member != intent.member:
         findings.append(refuse("ask_not_the_requesters"))
-    if [(e.scope, e.epoch) for e in ask.body.epochs] != [(epoch.coalition, epoch.id)]:
+    asked_epochs = [(reference.scope, reference.epoch) for reference in ask.body.epochs]
+    if asked_epochs != [(epoch.coalition, epoch.id)]:
         findings.append(refuse("scope_wrong"))
     for record in (intent, ask):
         if record.header.coalition != epoch.coalition or record.role != "node":
@@ -321,131 +333,141 @@ def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
     return findings
 
 
-def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Parent]) -> ClassWorking | Fault:
-    """Steps 5 to 9 for one class of items.
-
-    Args:
-        made: the outputs of the classes before it. The output of this class is added.
-    """
-    case, governance = bearing.case, bearing.case.governance
+def _judge_class(
+    facts: _CaseFacts, index: int, group: ItemClass, outputs: list[Parent]
+) -> ClassWorking | Fault:
+    """Steps 5 to 9 for one class of items. Appends its output to `outputs`, which has those of the earlier classes."""
+    case, governance = facts.case, facts.case.governance
     intent, t = case.intent, case.ask.body.t
-    findings = Findings(list(bearing.findings))
-    findings.extend(_class_findings(bearing, index, group))
-    inputs, missing = _inputs(bearing, group)
-    findings.extend(missing)
-    parents = [made[i] for i in group.parents if i < index]
+    findings = Findings(list(facts.findings))
+    findings.extend(_class_findings(facts, index, group))
+    inputs, input_findings = _read_inputs(facts, group)
+    findings.extend(input_findings)
+    parents = [outputs[position] for position in group.parents if position < index]
     findings.extend(_parent_findings(group, index, parents))
-    read_assets = (*(each.actuation.body.asset for each in inputs), *(each.asset for each in parents))
+    input_assets = (source.actuation.body.asset for source in inputs)
+    read_assets = (*input_assets, *(parent.asset for parent in parents))
     findings.extend(_extract_findings(governance.edition, read_assets))
-    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group, bearing.vouchers))
-    unvouched = bearing.vouchers.lacking(group, sources)
-    read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
-    findings.add(realm_problem(intent.header.realm, read))
-    transitions = transitions_for(group.asset, intent.body.purpose, bearing.relied, governance.epoch, t)
-    findings.extend(_slope_findings(bearing, group, read, transitions))
+    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group, facts.vouchers))
+    unvouched = facts.vouchers.lacking(group, sources)
+    read_sources: tuple[Source, ...] = (*inputs, *as_stated(case, group))
+    findings.add(realm_problem(intent.header.realm, read_sources))
+    transitions = transitions_for(group.asset, intent.body.purpose, facts.relied, governance.epoch, t)
+    findings.extend(_slope_findings(facts, group, read_sources, transitions))
     owners = owners_after(intent.member, sources, transitions)
     findings.extend(_overflow_findings(owners, sources))
-    weight, supports = _weight(bearing, inputs)
-    code, about_code = _code(bearing, group, sources)
+    weight, supports = _weight(facts, inputs)
+    code, about_code = _code_facts(facts, group, sources)
     request = BundleRequest(
         case=case,
         group=group,
-        chain=bearing.chain,
+        chain=facts.chain,
         inputs=sources,
         weight=weight,
-        tier=bearing.appraisal.tier,
-        fresh=bearing.appraisal.freshness == "fresh" or case.granted.fresh,
-        ticketed=bearing.ticketed,
-        approvals=bearing.approvals,
-        input_checks=_input_checks(bearing, inputs),
-        policies=bearing.policies,
-        followed=follow(case, group, sources, bearing.relied),
+        tier=facts.appraisal.tier,
+        fresh=facts.appraisal.freshness == "fresh" or case.granted.fresh,
+        ticketed=facts.ticketed,
+        approvals=facts.approvals,
+        input_checks=_input_checks(facts, inputs),
+        policies=facts.policies,
+        followed=follow(case, group, sources, facts.relied),
         code=code,
         vouched=not unvouched,
     )
-    said = bundle_outcomes(request) if bearing.chain is not None else ()
-    if isinstance(said, Fault):
-        return said
-    findings.extend(_weight_findings(bearing, weight))
-    outcome = _outcome(bearing, findings, said, unvouched, group)
-    outcome, state = _with_classes(bearing, request, outcome, _state(bearing, request, owners, weight))
+    evaluations = bundle_outcomes(request) if facts.chain is not None else ()
+    if isinstance(evaluations, Fault):
+        return evaluations
+    findings.extend(_weight_findings(facts, weight))
+    outcome = _outcome(facts, findings, evaluations, unvouched, group)
+    outcome, state = _with_column_classes(facts, request, outcome, _state(facts, request, owners, weight))
     marked = any(source.marked for source in sources)
-    made.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), marked))
+    outputs.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), marked))
     judgement = ClassJudgement(
         outcome=outcome,
         weight=weight,
         state=state,
-        live=heard_here(governance, live_owners(sources, bearing.policies, t))[:OWNERS_MAX],
+        live=heard_here(governance, live_owners(sources, facts.policies, t))[:OWNERS_MAX],
     )
     return ClassWorking(
         judgement=judgement,
-        supports=tuple((s.code, s.source, s.weight) for s in supports),
-        bundles=said,
-        approvals=tuple(sorted(bearing.approvals)),
+        supports=tuple((support.code, support.source, support.weight) for support in supports),
+        bundles=evaluations,
+        approvals=tuple(sorted(facts.approvals)),
         input_checks=tuple(sorted(request.input_checks)),
-        tier=bearing.appraisal.tier,
-        executables=bearing.appraisal.executables,
-        freshness=bearing.appraisal.freshness,
+        tier=facts.appraisal.tier,
+        executables=facts.appraisal.executables,
+        freshness=facts.appraisal.freshness,
         statements=about_code,
     )
 
 
 def _slope_findings(
-    bearing: _Bearing,
+    facts: _CaseFacts,
     group: ItemClass,
-    read: tuple[Source, ...],
+    read_sources: tuple[Source, ...],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> Iterator[Finding]:
     """Step 6: data flow to a lower tier only if their owners allow it, or a dry run supposes so."""
-    for found in slope_findings(bearing.appraisal.tier, group.asset, read, transitions):
-        if not any(need.parameters.get("member") in bearing.case.granted.trust for need in found.needs):
-            yield found
+    for finding in slope_findings(facts.appraisal.tier, group.asset, read_sources, transitions):
+        is_supposed = any(need.parameters.get("member") in facts.case.granted.trust for need in finding.needs)
+        if not is_supposed:
+            yield finding
 
 
-def _extract_findings(edition: Edition, read: tuple[str, ...]) -> list[Finding]:
-    """An extract has the class of the asset in its name, whatever it is made from. So nothing is made from it."""
-    extracts = {name for name in read if source_of(name)} if edition >= Edition.THIRD else set[str]()
-    return [refuse("lineage_wrong", asset=name) for name in sorted(extracts)]
+def _extract_findings(edition: Edition, read_assets: tuple[str, ...]) -> list[Finding]:
+    """Refuse an output that is made from an extract, from the third edition on.
+
+    An extract has the class of the asset in its name, whatever data it was made from.
+    """
+    if edition < Edition.THIRD:
+        return []
+    extracts = {asset for asset in read_assets if source_of(asset)}
+    return [refuse("lineage_wrong", asset=asset) for asset in sorted(extracts)]
 
 
 def _outcome(
-    bearing: _Bearing,
+    facts: _CaseFacts,
     findings: Findings,
-    said: tuple[BundleWorking, ...],
+    evaluations: tuple[BundleWorking, ...],
     unvouched: list[Finding],
     group: ItemClass,
 ) -> Outcome:
     """Step 8: the meet of all findings and of all evaluations."""
     full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
-    for working in said:
+    for working in evaluations:
         outcome = meet(outcome, with_copies(working.outcome, group.column_notes), full)
-    if outcome.mode is Mode.DEFER and bearing.notes:
-        outcome = meet(outcome, Findings(list(bearing.notes)).outcome(full), full)
-    is_needed = outcome.mode is Mode.DEFER and any(need.code == VOUCHER for need in outcome.needs)
-    if is_needed and bearing.case.governance.edition >= Edition.FOURTH:
+    if outcome.mode is Mode.DEFER and facts.notes:
+        outcome = meet(outcome, Findings(list(facts.notes)).outcome(full), full)
+    needs_voucher = outcome.mode is Mode.DEFER and any(need.code == VOUCHER for need in outcome.needs)
+    if needs_voucher and facts.case.governance.edition >= Edition.FOURTH:
         outcome = meet(outcome, Findings(unvouched).outcome(full), full)
     return outcome
 
 
-def _with_classes(
-    bearing: _Bearing, request: BundleRequest, outcome: Outcome, state: GovernanceState
+def _with_column_classes(
+    facts: _CaseFacts, request: BundleRequest, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Step 9: the state with the classes of the columns, and the outcome if the state cannot carry them."""
-    case, group = bearing.case, request.group
+    """Step 9: add the classes of the columns to the state. Lower the outcome if the state cannot carry them."""
+    case, group = facts.case, request.group
     classes, problem = recorded(case, group, request.followed, outcome)
-    if bearing.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
+    if facts.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
         # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
         problem = problem or defer("release_struck", asset=group.asset)
     if problem is not None:
         full = full_extent(len(group.items), len(group.columns))
         outcome = meet(outcome, Findings([problem]).outcome(full), full)
-    return outcome, msgspec.structs.replace(state, column_classes=classes) if classes else state
+    if classes:
+        state = msgspec.structs.replace(state, column_classes=classes)
+    return outcome, state
 
 
 def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Iterator[Finding]:
-    """Step 6: an output is not made if a version that it is made from is not made in the same work."""
-    if any(i >= index for i in group.parents):
+    """Step 6: refuse or defer an output if one of its parents is refused or deferred.
+
+    A parent is an output of the same intent that this output is made from. It has to come earlier in the intent.
+    """
+    if any(position >= index for position in group.parents):
         yield refuse("lineage_wrong", asset=group.asset)
     for parent in parents:
         outcome = parent.outcome
@@ -459,13 +481,13 @@ def _overflow_findings(owners: tuple[str, ...], inputs: Iterable[Source]) -> Ite
     """Refuse an output that would inherit more owners, classes or restrictions than a governance state can carry."""
     if len(owners) > OWNERS_MAX:
         yield refuse("owners_many", owners_max=OWNERS_MAX)
-    states = [found.state for found in inputs]
+    states = [source.state for source in inputs]
     classes = {name for state in states for name in state.data_classes}
     if len(classes) > TERMS_MAX or len(union(*(state.restrictions for state in states))) > TERMS_MAX:
         yield refuse("classes_many", classes_max=TERMS_MAX)
 
 
-def _bounded(working: ClassWorking) -> ClassWorking:
+def _refuse_overflow(working: ClassWorking) -> ClassWorking:
     """Refuse a class whose output could not be recorded: its state cannot carry the obligations of the decision."""
     judgement = working.judgement
     permits = judgement.outcome.mode.rank >= Mode.RESTRICT.rank
@@ -487,120 +509,144 @@ def _compact(working: ClassWorking) -> ClassWorking:
     if outcome.mode.rank >= Mode.RESTRICT.rank:
         return working
     needs = outcome.needs if outcome.mode is Mode.DEFER else ()
-    said = Outcome(mode=outcome.mode, extent=full_extent(0, 0), needs=needs, causes=outcome.causes)
-    judgement = msgspec.structs.replace(working.judgement, outcome=said)
+    compacted = Outcome(mode=outcome.mode, extent=full_extent(0, 0), needs=needs, causes=outcome.causes)
+    judgement = msgspec.structs.replace(working.judgement, outcome=compacted)
     return msgspec.structs.replace(working, judgement=judgement)
 
 
-def _class_findings(bearing: _Bearing, index: int, group: ItemClass) -> list[Finding]:
+def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Finding]:
     """Step 5: only the writer makes an asset, each slot once, within the bounds of its credential."""
-    case = bearing.case
+    case = facts.case
     intent = case.intent
     findings = list(crossing_findings(case, group))
     writer = case.governance.epoch.writer_of(group.asset)
     if writer != intent.member:
         findings.append(refuse("not_the_writer", asset=group.asset, member=intent.member))
-    others = [g for i, g in enumerate(intent.body.classes) if i < index and g.asset == group.asset]
-    partitions = [item.partition for g in (*others, group) for item in g.items]
+    same_asset = [earlier for earlier in intent.body.classes[:index] if earlier.asset == group.asset]
+    partitions = [output.partition for item_class in (*same_asset, group) for output in item_class.items]
     if len(partitions) != len(set(partitions)):
         findings.append(refuse("item_twice", asset=group.asset))
     if len(group.columns) != len(set(group.columns)):
         findings.append(refuse("column_twice", asset=group.asset))
-    rules = [r for b in case.governance.bundles if (r := b.rule_for(group.asset)) is not None]
+    rules = _asset_rules(case, group.asset)
     if not group.columns and any(rule.columns for rule in rules):
         # If signed policy classes columns, an intent cannot evade it by declaring no columns.
         findings.append(refuse("columns_undeclared", asset=group.asset))
-    if bearing.chain is not None:
+    if facts.chain is not None:
         problem = bound_problem(
-            bearing.chain, "materialize", group.asset, intent.header.realm, intent.body.purpose
+            facts.chain, "materialize", group.asset, intent.header.realm, intent.body.purpose
         )
         if problem is not None:
             findings.append(problem)
     return findings
 
 
-def _inputs(bearing: _Bearing, group: ItemClass) -> tuple[list[Input], list[Finding]]:
-    """Step 6: every input checks, and all items of the class have inputs of one kind."""
-    kinds: set[frozenset[bytes]] = set()
-    wanted = [group.inputs, *(item.inputs for item in group.items if item.inputs)]
-    every = [_read(bearing, i) for i in sorted({i for ids in wanted for i in ids})]
-    findings = [finding for read in every for finding in read.findings]
-    inputs = [read.found for read in every if read.found is not None]
-    inputs += bearing.case.granted.inputs
-    for position, ids in enumerate(wanted):
-        if position:
-            kinds.add(frozenset(read.state for i in ids if (read := _read(bearing, i)).found is not None))
-    if len(kinds) > 1 or (kinds and any(not item.inputs for item in group.items)):
+def _asset_rules(case: Case, asset: str) -> list[AssetRule]:
+    """The rule for an asset from each policy of the epoch that has one."""
+    rules = (bundle.rule_for(asset) for bundle in case.governance.bundles)
+    return [rule for rule in rules if rule is not None]
+
+
+def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list[Finding]]:
+    """Step 6: the usable inputs of a class, and the findings about all its inputs.
+
+    One judgement covers all items of a class. So if one item has inputs of its own, every item must have some, with
+    the same set of governance states.
+    """
+    inputs_by_item = [output.inputs for output in group.items if output.inputs]
+    input_ids = set(group.inputs).union(*inputs_by_item)
+    readings = [_read_input_cached(facts, input_id) for input_id in sorted(input_ids)]
+    findings = [finding for reading in readings for finding in reading.findings]
+    inputs = [reading.usable for reading in readings if reading.usable is not None]
+    inputs += facts.case.granted.inputs
+    states_differ = len({_input_states(facts, ids) for ids in inputs_by_item}) > 1
+    an_item_lacks_inputs = 0 < len(inputs_by_item) < len(group.items)
+    if states_differ or an_item_lacks_inputs:
         findings.append(refuse("class_mixed", asset=group.asset))
     return inputs, findings
 
 
-def _read(bearing: _Bearing, actuation_id: bytes) -> _Read:
+def _input_states(facts: _CaseFacts, input_ids: Iterable[bytes]) -> frozenset[bytes]:
+    """The encoded governance states of the usable inputs among these."""
+    readings = (_read_input_cached(facts, input_id) for input_id in input_ids)
+    return frozenset(reading.state for reading in readings if reading.usable is not None)
+
+
+def _read_input_cached(facts: _CaseFacts, version_id: bytes) -> _InputReading:
     """Read an input, and cache the result: checking its certificate takes up to a millisecond."""
-    known = bearing.inputs_read.get(actuation_id)
-    if known is not None:
-        return known
-    adverse = bearing.adverse
-    if actuation_id in adverse.struck:
-        struck = version_named(bearing.case.relied.get(actuation_id))
-        read = _Read(None, b"", (refuse("input_struck", reason=adverse.struck[actuation_id], **struck),))
-    else:
-        governance = bearing.case.governance
-        found = read_input(actuation_id, bearing.certificates, governance.epochs, governance.edition)
-        if isinstance(found, Finding):
-            read = _Read(None, b"", (found,))
-        else:
-            made = found.actuation
-            found = replace(found, marked=not adverse.marked.isdisjoint((made.id, made.body.intent)))
-            against = (*_content_findings(bearing.case, made), *adverse.against.get(actuation_id, ()))
-            read = _Read(found, encode(found.state), against)
-    bearing.inputs_read[actuation_id] = read
-    return read
+    reading = facts.inputs_read.get(version_id)
+    if reading is None:
+        reading = facts.inputs_read[version_id] = _check_input(facts, version_id)
+    return reading
 
 
-def _content_findings(case: Case, made: VerifiedRecord[Actuation]) -> Iterator[Finding]:
-    """Refuse an input whose content no digest binds, unless policy lets this member read it."""
-    if made.body.content.bound_by == "nothing":
-        rules = [rule for b in case.governance.bundles if (rule := b.rule_for(made.body.asset)) is not None]
-        said = {rule.reads_unbound() for rule in rules} or {None}
-        if False in said or (None in said and made.member != case.intent.member):
-            yield refuse("content_unbound", asset=made.body.asset)
+def _check_input(facts: _CaseFacts, version_id: bytes) -> _InputReading:
+    """Check one input. It is unusable if an adverse record strikes it, or if its own records do not check."""
+    adverse, governance = facts.adverse, facts.case.governance
+    if version_id in adverse.struck:
+        names = version_named(facts.case.relied.get(version_id))
+        return _InputReading(None, b"", (refuse("input_struck", reason=adverse.struck[version_id], **names),))
+    source = read_input(version_id, facts.certificates, governance.epochs, governance.edition)
+    if isinstance(source, Finding):
+        return _InputReading(None, b"", (source,))
+    version = source.actuation
+    is_marked = not adverse.marked.isdisjoint((version.id, version.body.intent))
+    source = replace(source, marked=is_marked)
+    findings = (*_content_findings(facts.case, version), *adverse.against.get(version_id, ()))
+    return _InputReading(source, encode(source.state), findings)
 
 
-def _weight(bearing: _Bearing, inputs: list[Input]) -> tuple[int, tuple[Support, ...]]:
+def _content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterator[Finding]:
+    """Refuse an input whose content no digest binds, unless policy lets this member read it.
+
+    The strictest rule for the asset holds. Without a rule, only the writer may read such a version.
+    """
+    if version.body.content.bound_by != "nothing":
+        return
+    settings = {rule.reads_unbound() for rule in _asset_rules(case, version.body.asset)}
+    nobody_may_read = False in settings
+    only_writer_may_read = not settings or None in settings
+    is_writer = version.member == case.intent.member
+    if nobody_may_read or (only_writer_may_read and not is_writer):
+        yield refuse("content_unbound", asset=version.body.asset)
+
+
+def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support, ...]]:
     """Step 7: the weight of the intent, and the supports that make it up."""
-    if bearing.chain is None:
+    if facts.chain is None:
         return 0, ()
-    subjects = frozenset({bearing.case.intent.id, *(found.actuation.id for found in inputs)})
-    case = bearing.case
-    heard = {
-        i: r
-        for i, r in bearing.relied.items()
-        if r.member != case.intent.member and _counts(r, case.governance.epoch, case.ask.body.t)
+    subjects = frozenset({facts.case.intent.id, *(source.actuation.id for source in inputs)})
+    case = facts.case
+    by_other_members = {
+        record_id: record
+        for record_id, record in facts.relied.items()
+        if record.member != case.intent.member
+        and _is_in_force(record, case.governance.epoch, case.ask.body.t)
     }
     # A policy that names no weight leaves it to the other policies. The lowest weight that is named holds.
-    named = [w for b in case.governance.bundles if (w := b.policy.observation_weight)]
+    weights = (bundle.policy.observation_weight for bundle in case.governance.bundles)
+    named_weights = [weight for weight in weights if weight]
     return weigh(
-        bearing.chain,
+        facts.chain,
         case.governance.taxonomy,
-        bearing.appraisal.tier,
-        bearing.relied,
-        heard,
+        facts.appraisal.tier,
+        facts.relied,
+        by_other_members,
         subjects,
-        min(named, default=0),
+        min(named_weights, default=0),
     )
 
 
-def _input_checks(bearing: _Bearing, inputs: list[Input]) -> frozenset[str]:
+def _input_checks(facts: _CaseFacts, inputs: list[Input]) -> frozenset[str]:
     """Step 7: the checks that the inputs passed. Only authors that could also report a failure are heard."""
-    governance, t = bearing.case.governance, bearing.case.ask.body.t
-    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, bearing.relied)
-    passed = (r for r in bearing.relied.values() if r.header.outcome == "passed")
-    heard = [record for record in passed if _counts(record, governance.epoch, t)]
-    return checks_passed([found.actuation for found in inputs], heard, speakers)
+    governance, t = facts.case.governance, facts.case.ask.body.t
+    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
+    passed = (record for record in facts.relied.values() if record.header.outcome == "passed")
+    in_force = [record for record in passed if _is_in_force(record, governance.epoch, t)]
+    return checks_passed([source.actuation for source in inputs], in_force, speakers)
 
 
-def _counts(record: AnyRecord, epoch: EpochState, t: int) -> bool:
+def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
     """Whether a record's author is a member with a key in force, and the record has not expired."""
     not_after = getattr(record.body, "not_after", 0)
     return (
@@ -610,35 +656,35 @@ def _counts(record: AnyRecord, epoch: EpochState, t: int) -> bool:
     )
 
 
-def _weight_findings(bearing: _Bearing, weight: int) -> list[Finding]:
-    """Step 8: each bundle may ask for a least weight."""
-    if bearing.case.granted.weight:
+def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
+    """Step 8: defer an intent whose weight is below the highest minimum of the policies."""
+    if facts.case.granted.weight:
         return []
-    least = max((b.policy.weight_min for b in bearing.case.governance.bundles), default=0)
-    if weight >= least:
+    weight_min = max((bundle.policy.weight_min for bundle in facts.case.governance.bundles), default=0)
+    if weight >= weight_min:
         return []
-    need = Need(code="corroboration", parameters={"weight": least})
-    return [defer("weight_low", need, weight=weight, weight_min=least)]
+    need = Need(code="corroboration", parameters={"weight": weight_min})
+    return [defer("weight_low", need, weight=weight, weight_min=weight_min)]
 
 
 def _state(
-    bearing: _Bearing, request: BundleRequest, owners: tuple[str, ...], weight: int
+    facts: _CaseFacts, request: BundleRequest, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
     """Step 9: the governance state of the output."""
-    intent = bearing.case.intent
+    intent = facts.case.intent
     # A replacement that is done says nothing about the data that are made from it.
-    done = REPLACEMENTS if bearing.case.governance.edition >= Edition.THIRD else ()
-    inherited: tuple[Obligation, ...] = union(*(f.state.restrictions for f in request.inputs))
-    restrictions = tuple(each for each in inherited if each.code not in done)[:TERMS_MAX]
+    not_inherited = REPLACEMENTS if facts.case.governance.edition >= Edition.THIRD else ()
+    inherited: tuple[Obligation, ...] = union(*(source.state.restrictions for source in request.inputs))
+    restrictions = tuple(obligation for obligation in inherited if obligation.code not in not_inherited)
     return GovernanceState(
-        tier=bearing.appraisal.tier,
+        tier=facts.appraisal.tier,
         realm=intent.header.realm,
         owners=owners[:OWNERS_MAX],
         purpose=intent.body.purpose,
         weight=weight,
         data_classes=request.data_classes()[:TERMS_MAX],
-        authority_classes=tuple(sorted(bearing.chain.classes)) if bearing.chain is not None else (),
-        restrictions=restrictions,
-        context_key=bearing.appraisal.context_key,
+        authority_classes=tuple(sorted(facts.chain.classes)) if facts.chain is not None else (),
+        restrictions=restrictions[:TERMS_MAX],
+        context_key=facts.appraisal.context_key,
         vouched=request.vouched,
     )

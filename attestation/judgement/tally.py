@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, short
@@ -69,6 +69,26 @@ class Undecided:
 Tally: TypeAlias = Permitted | RefusedByQuorum | Undecided
 
 
+class _Rank(NamedTuple):
+    """How much a permit allows. Ranks compare field by field, and the greater rank is the better one."""
+
+    items: int
+    modes: int
+    columns: int
+    negated_obligations: int
+    expires: int
+
+
+class _VoteContent(NamedTuple):
+    """The parts of a vote that are equal among voters that agree."""
+
+    engine: bytes
+    working: bytes
+    adverse: tuple[bytes, ...]
+    expires: int
+    judgements: bytes
+
+
 def full_extents(intent: Intent) -> tuple[Extent, ...]:
     return tuple(full_extent(len(group.items), len(group.columns)) for group in intent.classes)
 
@@ -80,20 +100,20 @@ def countable(
 
     If an organization cast several votes, the vote with the smallest id counts. A second vote proves misbehaviour.
     """
-    counted: dict[str, VoteRecord] = {}
-    for vote in sorted(votes, key=lambda v: v.id):
+    by_member: dict[str, VoteRecord] = {}
+    for vote in sorted(votes, key=lambda vote: vote.id):
         if vote_problem(vote, ask.id, intent, ask.body.t, epoch) is None:
-            counted.setdefault(vote.member, vote)
-    unique: dict[bytes, VoteRecord] = {}
-    for vote in counted.values():
-        unique.setdefault(vote.header.key, vote)
-    return tuple(sorted(unique.values(), key=lambda v: v.member))
+            by_member.setdefault(vote.member, vote)
+    by_key: dict[bytes, VoteRecord] = {}
+    for vote in by_member.values():
+        by_key.setdefault(vote.header.key, vote)
+    return tuple(sorted(by_key.values(), key=lambda vote: vote.member))
 
 
 def vote_problem(
     vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
-    """Why a record is no vote for this ask under this epoch, or None."""
+    """Why a record is not a valid vote for this ask under this epoch, or None."""
     if not is_a(vote, Vote):
         return refuse("vote_wrong", id=short(vote.id))
     body = vote.body
@@ -143,14 +163,18 @@ def tally(
             nobody who holds the proof stops it. As owners these members are still heard.
     """
     counted = countable(votes, ask, intent, epoch)
-    refusing = [v for v in counted if all(j.outcome.mode is Mode.REFUSE for j in v.body.judgements)]
+    refusing = [vote for vote in counted if _refuses_every_class(vote)]
     if len(refusing) >= epoch.quorum:
-        causes = union(*(j.outcome.causes for v in refusing for j in v.body.judgements))
+        causes = union(*(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements))
         return RefusedByQuorum(tuple(refusing), causes)
     best = _best_claim(counted, intent.body, epoch.quorum, discounted=discounted)
     if best is not None:
         return best
-    return Undecided(counted, *_unmet(counted, epoch, discounted))
+    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
+
+
+def _refuses_every_class(vote: VoteRecord) -> bool:
+    return all(judgement.outcome.mode is Mode.REFUSE for judgement in vote.body.judgements)
 
 
 def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
@@ -158,8 +182,8 @@ def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
     return frozenset(
         index
         for vote in votes
-        for index, judged in enumerate(vote.body.judgements)
-        if judged.outcome.mode is Mode.REFUSE
+        for index, judgement in enumerate(vote.body.judgements)
+        if judgement.outcome.mode is Mode.REFUSE
     )
 
 
@@ -175,11 +199,11 @@ def left_to_wait_for(
 
     None if the permit covers all classes, or if one of its votes refuses a class that is left out.
     """
-    left = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
-    if not left or left & refused_classes(permitted.votes):
+    left_out = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
+    if not left_out or left_out & refused_classes(permitted.votes):
         return None
     counted = countable(votes, ask, intent, epoch)
-    return Undecided(counted, *_unmet(counted, epoch, discounted))
+    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
 
 
 def could_be_more(
@@ -197,23 +221,31 @@ def could_be_more(
     others would have permitted in full.
     """
     counted = countable(votes, ask, intent, epoch)
-    sure = len(silent - discounted)
-    best = _best_claim(counted, intent.body, max(epoch.quorum - sure, 1), silent, discounted)
-    return sure >= epoch.quorum or (best is not None and _rank(best) > _rank(permitted))
+    outstanding = len(silent - discounted)
+    best = _best_claim(counted, intent.body, max(epoch.quorum - outstanding, 1), silent, discounted)
+    if outstanding >= epoch.quorum:
+        # The silent members are a quorum by themselves, and could support any claim.
+        return True
+    return best is not None and _rank(best) > _rank(permitted)
 
 
 def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
-    """The members whose votes may be lies: only f say so, and more than f with the same engine say something else."""
-    alike: dict[tuple[bytes, object], list[str]] = {}
+    """The members whose votes may be lies.
+
+    At most `epoch.faults` members lie, so a larger group with equal votes includes an honest member. A vote is
+    contradicted if it belongs to no such group, while such a group exists for the same engine.
+    """
+    voters: dict[_VoteContent, list[str]] = {}
     for vote in votes:
         body = vote.body
-        said = (body.working, body.adverse, body.expires, encode_judgements(body))
-        alike.setdefault((body.engine, said), []).append(vote.member)
-    sure = {engine for (engine, _), members in alike.items() if len(members) > epoch.faults}
-    few = (
-        members for (engine, _), members in alike.items() if engine in sure and len(members) <= epoch.faults
-    )
-    return frozenset(member for members in few for member in members)
+        content = _VoteContent(body.engine, body.working, body.adverse, body.expires, encode_judgements(body))
+        voters.setdefault(content, []).append(vote.member)
+    confirmed_engines = {content.engine for content, members in voters.items() if len(members) > epoch.faults}
+    suspects: set[str] = set()
+    for content, members in voters.items():
+        if content.engine in confirmed_engines and len(members) <= epoch.faults:
+            suspects.update(members)
+    return frozenset(suspects)
 
 
 def _best_claim(
@@ -228,7 +260,7 @@ def _best_claim(
     Args:
         quorum: how many of these votes are needed.
         silent: members that are supposed to support whatever is claimed.
-        discounted: members whose votes are not among the needed.
+        discounted: members whose votes do not count towards the quorum.
     """
     if len(votes) < quorum:
         return None
@@ -236,19 +268,25 @@ def _best_claim(
     alike: dict[bytes, list[VoteRecord]] = {}
     for vote in votes:
         alike.setdefault(encode_judgements(vote.body), []).append(vote)
-    # Votes that say the same are tried together: honest voters mostly agree, and each liar adds one sort.
-    sorts = [alike[said] for said in sorted(alike, key=lambda said: (-len(alike[said]), said))]
-    found: Permitted | None = None
-    rank: tuple[int, ...] | None = None
-    for count in range(1, len(sorts) + 1):
-        for chosen in combinations(sorts, count):
-            together = [vote for sort in chosen for vote in sort]
-            if sum(vote.member not in discounted for vote in together) < quorum:
+    # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
+    largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
+    blocs = [alike[judgements] for judgements in largest_first]
+    best: Permitted | None = None
+    best_rank: _Rank | None = None
+    for count in range(1, len(blocs) + 1):
+        for chosen_blocs in combinations(blocs, count):
+            supporters = [vote for bloc in chosen_blocs for vote in bloc]
+            has_quorum = sum(vote.member not in discounted for vote in supporters) >= quorum
+            if not has_quorum:
                 continue
-            claim = _claim(together, [sort[0] for sort in chosen], fulls, quorum, silent, discounted)
-            if claim is not None and (rank is None or _rank(claim) > rank):
-                found, rank = claim, _rank(claim)
-    return found
+            distinct_votes = [bloc[0] for bloc in chosen_blocs]
+            claim = _claim(supporters, distinct_votes, fulls, quorum, silent, discounted)
+            if claim is None:
+                continue
+            rank = _rank(claim)
+            if best_rank is None or rank > best_rank:
+                best, best_rank = claim, rank
+    return best
 
 
 def encode_judgements(vote: Vote) -> bytes:
@@ -258,7 +296,7 @@ def encode_judgements(vote: Vote) -> bytes:
 
 def _claim(
     votes: Sequence[VoteRecord],
-    sorts: Sequence[VoteRecord],
+    distinct_votes: Sequence[VoteRecord],
     fulls: tuple[Extent, ...],
     quorum: int,
     silent: frozenset[str],
@@ -267,18 +305,22 @@ def _claim(
     """The claim that all of these votes support together; None if they support no class together.
 
     Args:
-        sorts: one vote of each sort among them.
+        distinct_votes: one vote from each bloc of votes with equal judgements.
+        fulls: the full extent of each class.
+        quorum, silent, discounted: as in `_best_claim`.
     """
     voters = {vote.member for vote in votes} | silent
     claims: list[Claim] = []
     for index, full in enumerate(fulls):
-        judgements = [vote.body.judgements[index] for vote in sorts]
+        judgements = [vote.body.judgements[index] for vote in distinct_votes]
         first = judgements[0]
-        if any(judgement.state != first.state for judgement in judgements):
+        states_differ = any(judgement.state != first.state for judgement in judgements)
+        if states_differ:
             continue
-        # An owner is heard if one supporter wants the owner heard.
+        # An owner has to be among the voters if any supporter names it as live.
         live = tuple(sorted({owner for judgement in judgements for owner in judgement.live}))
-        if not set(live) <= voters or len(live) > OWNERS_MAX:
+        owners_have_voted = set(live) <= voters
+        if not owners_have_voted or len(live) > OWNERS_MAX:
             continue
         outcome = execute(full)
         for judgement in judgements:
@@ -290,15 +332,26 @@ def _claim(
             claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
     if not claims:
         return None
-    # Take as few votes as possible: first those of owners to be heard, then those that expire last, then by name.
-    heard = {owner for claim in claims for owner in claim.live} - silent
-    ordered = sorted(votes, key=lambda v: (v.member not in heard, -v.body.expires, v.member))
-    needed = [vote for vote in ordered if vote.member in heard or vote.member not in discounted]
-    carrying = [v for v in needed if v.member in heard]
-    sure = sum(vote.member not in discounted for vote in carrying)
-    carrying += needed[len(carrying) : len(carrying) + max(quorum - sure, 0)]
+    live_owners = {owner for claim in claims for owner in claim.live} - silent
+    carrying = _fewest_votes(votes, live_owners, quorum, discounted)
     expires = min(vote.body.expires for vote in carrying)
-    return Permitted(tuple(claims), tuple(sorted(carrying, key=lambda v: v.id)), expires)
+    return Permitted(tuple(claims), tuple(sorted(carrying, key=lambda vote: vote.id)), expires)
+
+
+def _fewest_votes(
+    votes: Sequence[VoteRecord], live_owners: set[str], quorum: int, discounted: frozenset[str]
+) -> list[VoteRecord]:
+    """The votes of all live owners, and as many others as the quorum needs: those that expire last, then by name.
+
+    The vote of a discounted owner is included, but does not count towards the quorum.
+    """
+    ordered = sorted(votes, key=lambda vote: (-vote.body.expires, vote.member))
+    owner_votes = [vote for vote in ordered if vote.member in live_owners]
+    other_votes = [
+        vote for vote in ordered if vote.member not in live_owners and vote.member not in discounted
+    ]
+    counted_owners = sum(vote.member not in discounted for vote in owner_votes)
+    return owner_votes + other_votes[: max(quorum - counted_owners, 0)]
 
 
 def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
@@ -308,44 +361,47 @@ def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation,
     return len(union(state.restrictions, obligations)) > TERMS_MAX
 
 
-def _rank(permitted: Permitted) -> tuple[int, ...]:
-    """More items, then higher modes, then more columns, then fewer obligations, then a later end."""
-    return (
-        sum(ranges_count(claim.extent.items) for claim in permitted.claims),
-        sum(claim.mode.rank for claim in permitted.claims),
-        sum(ranges_count(claim.extent.columns) for claim in permitted.claims),
-        -sum(len(claim.obligations) for claim in permitted.claims),
-        permitted.expires,
+def _rank(permitted: Permitted) -> _Rank:
+    """Rank a permit: more items, then higher modes, then more columns, then fewer obligations, then a later end."""
+    return _Rank(
+        items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),
+        modes=sum(claim.mode.rank for claim in permitted.claims),
+        columns=sum(ranges_count(claim.extent.columns) for claim in permitted.claims),
+        negated_obligations=-sum(len(claim.obligations) for claim in permitted.claims),
+        expires=permitted.expires,
     )
 
 
-def _unmet(
+def _causes_and_needs(
     votes: tuple[VoteRecord, ...], epoch: EpochState, discounted: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    judgements = [j for vote in votes for j in vote.body.judgements]
-    causes = union(*(j.outcome.causes for j in judgements))
-    needs = union(*(j.outcome.needs for j in judgements))
+    """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted."""
+    judgements = [judgement for vote in votes for judgement in vote.body.judgements]
+    causes = union(*(judgement.outcome.causes for judgement in judgements))
+    needs = union(*(judgement.outcome.needs for judgement in judgements))
     voters = {vote.member for vote in votes}
-    silent = sorted({owner for j in judgements for owner in j.live} - voters)
-    here = [member for member in silent if member in epoch.members]
-    causes = union(causes, tuple(Cause(code="owner_silent", parameters={"member": m}) for m in here))
-    needs = union(needs, tuple(Need(code="consent", parameters={"member": m}) for m in here))
+    silent_owners = sorted({owner for judgement in judgements for owner in judgement.live} - voters)
+    current = [member for member in silent_owners if member in epoch.members]
+    causes = union(causes, tuple(Cause(code="owner_silent", parameters={"member": name}) for name in current))
+    needs = union(needs, tuple(Need(code="consent", parameters={"member": name}) for name in current))
     # A member that has left casts no more votes. It can only be heard again once it is a member again.
-    gone = [member for member in silent if member not in epoch.members]
-    causes = union(causes, tuple(Cause(code="owner_departed", parameters={"member": m}) for m in gone))
-    needs = union(needs, tuple(Need(code="membership", parameters={"member": m}) for m in gone))
-    if _oblige_to_too_much(votes):
+    departed = [member for member in silent_owners if member not in epoch.members]
+    causes = union(
+        causes, tuple(Cause(code="owner_departed", parameters={"member": name}) for name in departed)
+    )
+    needs = union(needs, tuple(Need(code="membership", parameters={"member": name}) for name in departed))
+    if _joint_obligations_overflow(votes):
         causes = union(causes, (Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}),))
     doubtful = doubtful_voters(votes, epoch, discounted)
-    causes = union(causes, tuple(Cause(code="voted_twice", parameters={"member": m}) for m in doubtful))
-    needs = union(needs, tuple(Need(code="epoch", parameters={"member": m}) for m in doubtful))
+    causes = union(causes, tuple(Cause(code="voted_twice", parameters={"member": name}) for name in doubtful))
+    needs = union(needs, tuple(Need(code="epoch", parameters={"member": name}) for name in doubtful))
     if len(votes) < epoch.quorum:
         parameters: dict[str, int | str] = {"votes": len(votes), "quorum": epoch.quorum}
         causes = union(causes, (Cause(code="no_quorum", parameters=parameters),))
     return causes, needs
 
 
-def _oblige_to_too_much(votes: tuple[VoteRecord, ...]) -> bool:
+def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:
     """Whether votes that permit a class have, all together, more obligations than its state can carry."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
         permitting = [
@@ -375,7 +431,7 @@ def doubtful_voters(
 def permit_problem(
     permit: VerifiedRecord[Permit],
     intent: VerifiedRecord[Intent],
-    held: Mapping[bytes, AnyRecord],
+    records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
     """Why a permit's certificate does not carry its claim, or None (docs/spec/decision.md section 5.4)."""
@@ -387,7 +443,7 @@ def permit_problem(
     voters: dict[str, VoteRecord] = {}
     keys: set[bytes] = set()
     for vote_id in body.votes:
-        vote = held.get(vote_id)
+        vote = records.get(vote_id)
         if vote is None:
             return refuse("vote_missing", id=short(vote_id))
         problem = vote_problem(vote, body.ask, intent, body.t, epoch)
@@ -396,17 +452,17 @@ def permit_problem(
         if vote.member in voters or vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)
         vote = vote.as_a(Vote)
-        problem = _claims_problem(body, vote)
+        problem = _support_problem(body, vote)
         if problem is not None:
             return problem
         voters[vote.member] = vote
         keys.add(vote.header.key)
     if len(voters) < epoch.quorum:
         return refuse("no_quorum", votes=len(voters), quorum=epoch.quorum)
-    return _claim_problem(permit, voters)
+    return _permit_terms_problem(permit, voters)
 
 
-def _claim_problem(permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]) -> Finding | None:
+def _permit_terms_problem(permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]) -> Finding | None:
     """Why the claims of a permit are invalid even if every vote supports them, or None.
 
     Checked are the order of the claims, the votes of live owners, the end of the permit and the number of restrictions.
@@ -435,7 +491,8 @@ def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LE
     return successor is not None and permit.t > successor.body.started + late_s
 
 
-def _claims_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
+def _support_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
+    """Why a vote does not support every claim of a permit, or None."""
     for claim in permit.claims:
         if claim.index >= len(vote.body.judgements):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)
@@ -449,7 +506,7 @@ def _claims_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
 def refusal_problem(
     refusal: VerifiedRecord[Refusal],
     intent: VerifiedRecord[Intent],
-    held: Mapping[bytes, AnyRecord],
+    records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
     """Why a refusal's certificate does not carry it, or None."""
@@ -459,13 +516,13 @@ def refusal_problem(
     voters: set[str] = set()
     keys: set[bytes] = set()
     for vote_id in body.votes:
-        vote = held.get(vote_id)
+        vote = records.get(vote_id)
         if vote is None:
             return refuse("vote_missing", id=short(vote_id))
         problem = vote_problem(vote, body.ask, intent, body.t, epoch)
         if problem is not None:
             return problem
-        if any(judgement.outcome.mode is not Mode.REFUSE for judgement in vote.as_a(Vote).body.judgements):
+        if not _refuses_every_class(vote.as_a(Vote)):
             return refuse("claim_unsupported", member=vote.member)
         if vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)

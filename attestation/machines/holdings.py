@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Final, cast, overload
+from typing import Final, NamedTuple, cast, overload
 
 from comity.attestation.authority.epochs import EpochState, found, succeed
 from comity.attestation.authority.parking import WaitingRecords
@@ -80,6 +80,22 @@ class Admission:
     rejected: tuple[tuple[SignedRecord, VerificationError | DecodeError], ...]
 
 
+class VoucherEntry(NamedTuple):
+    """A voucher in the index of its member. The order of the fields is the order of that index."""
+
+    not_after: int
+    onward_crossings: int
+    id: bytes
+
+
+class _Arrival(NamedTuple):
+    """A record that waits in the queue of `Holdings.admit`."""
+
+    record: SignedRecord
+    source: str
+    verified_before: bool
+
+
 def require_rules(record: AnyRecord) -> None:
     """Reject a policy whose rules do not compile, like any other malformed record.
 
@@ -125,8 +141,8 @@ class Holdings:
         self.domains: set[str] = set()
         """The domains in which members write or have written assets, with those of former members."""
         self._ballots: Ballots | None = None
-        self._remarks: dict[tuple[bytes, str], list[bytes]] = {}
-        self._judges: tuple[int, tuple[bytes, Edition]] | None = None
+        self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
+        self._engine_of_epoch: tuple[int, tuple[bytes, Edition]] | None = None
         self._execution = RecentRecords()
         self._about: dict[bytes, set[bytes]] = {}
         self._permits_read: OrderedDict[bytes, None] = OrderedDict()
@@ -135,8 +151,8 @@ class Holdings:
         self._slots: OrderedDict[Slot, set[bytes]] = OrderedDict()
         self._rounds: OrderedDict[bytes, bytes] = OrderedDict()
         self._contradictions: dict[str, list[tuple[bytes, bytes]]] = {}
-        self.vouchers: dict[str, list[tuple[int, int, bytes]]] = {}
-        """By member, its vouchers in ascending order: the end, the number of further crossings, and the id."""
+        self.vouchers: dict[str, list[VoucherEntry]] = {}
+        """The vouchers of each member, in ascending order."""
         self.launches = Launches(load_launches)
         self.accused = Accused()
         self.acknowledged = Acknowledged()
@@ -166,14 +182,14 @@ class Holdings:
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
-        known = self.ballots.commits(record.id) if chain else ()
-        state = succeed(chain[-1], record, (*known, *commits)) if chain else found(record)
-        early = now is not None and state.body.started > now + ASK_AHEAD_S
+        held_commits = self.ballots.commits(record.id) if chain else ()
+        state = succeed(chain[-1], record, (*held_commits, *commits)) if chain else found(record)
+        is_early = now is not None and state.body.started > now + ASK_AHEAD_S
         if len(self._coming) >= EPOCHS_COMING_MAX:
             raise VerificationError("epoch_early", "too many epochs before it have not begun", record.id)
         # Records of new members verify from now on. The epoch in force decides which records count.
         self.directory.admit_members(state.body.members, state.body.ballot_keys)
-        (self._coming if early or self._coming else self._epochs).append(state)
+        (self._coming if is_early or self._coming else self._epochs).append(state)
         self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
         self._ballots = Ballots(state, (*self.state.of_kind("prepare"), *self.state.of_kind("commit")))
         self._governance = None
@@ -240,9 +256,9 @@ class Holdings:
     def _engine(self) -> tuple[bytes, Edition]:
         """The engine for the epoch in force, and its edition. Every record that arrives asks for it."""
         epoch = self.epoch
-        if self._judges is None or self._judges[0] != epoch.number:
-            self._judges = (epoch.number, engine_for(epoch.body.engines, self.engines))
-        return self._judges[1]
+        if self._engine_of_epoch is None or self._engine_of_epoch[0] != epoch.number:
+            self._engine_of_epoch = (epoch.number, engine_for(epoch.body.engines, self.engines))
+        return self._engine_of_epoch[1]
 
     def governance(self) -> Governance | None:
         """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
@@ -250,12 +266,14 @@ class Holdings:
         A former member still gets epochs, and no policies. It keeps the last governance that it holds.
         """
         if self._governance is None and self._epochs:
-            is_former = self.holder not in self.epoch.members and any(
-                self.holder in e.members for e in self._epochs
-            )
-            epochs = reversed(self._epochs) if is_former else [self.epoch]
+            epochs = reversed(self._epochs) if self._is_former_member() else [self.epoch]
             self._governance = next(filter(None, map(self.governance_at, epochs)), None)
         return self._governance
+
+    def _is_former_member(self) -> bool:
+        if self.holder in self.epoch.members:
+            return False
+        return any(self.holder in epoch.members for epoch in self._epochs)
 
     def judging_by(self, governance: Governance) -> Holdings:
         """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
@@ -298,18 +316,21 @@ class Holdings:
                 # nobody.
                 return None
         # A voter knows its own epoch and the earlier ones. Anyone who judges again later must not use later epochs.
-        before = {state.id: state for state in self._epochs[: epoch.number + 1]}
-        return Governance(epoch, MappingProxyType(before), taxonomy, tuple(bundles), engine, edition)
+        known_epochs = {state.id: state for state in self._epochs[: epoch.number + 1]}
+        return Governance(epoch, MappingProxyType(known_epochs), taxonomy, tuple(bundles), engine, edition)
 
     def sentences_at(self, epoch: bytes) -> dict[str, str]:
         """The sentences that the held policies of an epoch give their rules. No rule is compiled for that."""
         state = self.epochs.get(epoch)
-        policies = (self._body_of(Policy, digest) for digest in (state.body.policies if state else ()))
+        if state is None:
+            return {}
+        policies = (self._body_of(Policy, digest) for digest in state.body.policies)
         return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
 
     def governing(self, epoch: Epoch) -> list[SignedRecord]:
-        """The records of the taxonomy and the policies of an epoch, as far as they are held."""
-        return [held.record for each in epoch.governing() if (held := self.with_body(*each)) is not None]
+        """The records of the taxonomy and the policies of an epoch. Records that are not held are left out."""
+        records = (self.with_body(kind, digest) for kind, digest in epoch.governing())
+        return [verified.record for verified in records if verified is not None]
 
     def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:
         """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
@@ -341,28 +362,25 @@ class Holdings:
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
         rejected: list[tuple[SignedRecord, VerificationError | DecodeError]] = []
-        queue = deque((record, source, verified_before) for record in records)
+        queue = deque(_Arrival(record, source, verified_before) for record in records)
         while queue:
-            record, brought_by, is_known = queue.popleft()
+            record, sender, was_verified = queue.popleft()
             if self.peek(record.id) is not None:
                 continue
-            problem = self._problem(record)
+            problem = self._header_problem(record)
             if problem is not None:
                 rejected.append((record, problem))
                 continue
-            wanted = self.directory.wants(record)
-            while wanted is not None and wanted in self.state.unread:
-                self.state.get(wanted)
-                wanted = self.directory.wants(record)
-            if wanted is not None:
-                self._parking.park(record, brought_by, wanted)
+            missing_authority = self._missing_authority(record)
+            if missing_authority is not None:
+                self._parking.park(record, sender, missing_authority)
                 parked.append(record)
                 continue
             try:
-                verified = verify(record, self.directory, verified_before=is_known)
+                verified = verify(record, self.directory, verified_before=was_verified)
                 if not examined:
                     self._require_readable(verified)
-                    if self._is_to_examine(verified):
+                    if self._must_compile_rules(verified):
                         require_rules(verified)
             except (VerificationError, DecodeError) as exc:
                 rejected.append((record, exc))
@@ -371,9 +389,20 @@ class Holdings:
             admitted.append(verified)
             if isinstance(verified.body, NodeCertificate | Credential):
                 self.directory.admit(verified)
-                queue.extend((*parked_before, False) for parked_before in self._parking.unpark(verified.id))
-        held = {record.id for record in admitted}
-        return Admission(tuple(admitted), tuple(r for r in parked if r.id not in held), tuple(rejected))
+                for unparked, its_sender in self._parking.unpark(verified.id):
+                    queue.append(_Arrival(unparked, its_sender, verified_before=False))
+        admitted_ids = {record.id for record in admitted}
+        still_parked = tuple(record for record in parked if record.id not in admitted_ids)
+        return Admission(tuple(admitted), still_parked, tuple(rejected))
+
+    def _missing_authority(self, record: SignedRecord) -> bytes | None:
+        """The id of an authority that a record has to wait for, or None. Stored authorities are read first."""
+        authority = self.directory.wants(record)
+        while authority is not None and authority in self.state.unread:
+            # Reading the authority admits it, which adds its key to the directory.
+            self.state.get(authority)
+            authority = self.directory.wants(record)
+        return authority
 
     def expect(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
         """Take note of stored governance records that this member has held before, by their ids and headers.
@@ -388,26 +417,30 @@ class Holdings:
         for record_id, brief in briefs.items():
             if brief.kind in TAKING_BACK and not all(subject in briefs for subject in brief.subject):
                 self.acknowledged.look_at(record_id)
-        self._read_stored(unread.take(i for i, brief in briefs.items() if brief.kind not in _READ_LATER))
+        self._read_stored(
+            unread.take(record_id for record_id, brief in briefs.items() if brief.kind not in _READ_LATER)
+        )
 
     def _read_stored(self, ids: Iterable[bytes]) -> None:
         stored = (self._load(record_id) for record_id in ids) if self._load is not None else ()
-        wanted = (record for record in stored if record is not None)
-        self.acknowledged.was_looked_at(self.admit(wanted, examined=True, verified_before=True).admitted)
+        records = (record for record in stored if record is not None)
+        self.acknowledged.was_looked_at(self.admit(records, examined=True, verified_before=True).admitted)
 
     def hold(self, verified: AnyRecord) -> None:
         """Hold a record of the execution log that was verified under this directory already."""
         if self.peek(verified.id) is None:
             self._hold(verified)
 
-    def _is_to_examine(self, record: AnyRecord) -> bool:
+    def _must_compile_rules(self, record: AnyRecord) -> bool:
         """Whether the rules of a record have to compile now: the rules of owners, and of bundles that an epoch names.
 
         Any member can publish bundles. A bundle that no epoch names binds nobody. It is compiled when an epoch names
         it.
         """
-        if not self._examines or not isinstance(record.body, Policy):
-            return self._examines
+        if not self._examines:
+            return False
+        if not isinstance(record.body, Policy):
+            return True
         digest = record.header.body.digest
         return any(digest in state.body.policies for state in self.chain)
 
@@ -418,14 +451,14 @@ class Holdings:
             DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
         """
         size = len(record.record.body_bytes or b"")
-        found = excess(record.body, self.edition, size) if self._examines else None
-        if found is not None:
-            raise DecodeError(f"{found.count} {found.what} where the epoch's engines read {found.most}")
+        overrun = excess(record.body, self.edition, size) if self._examines else None
+        if overrun is not None:
+            raise DecodeError(f"{overrun.count} {overrun.what} where the epoch's engines read {overrun.most}")
         rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
         if rule := rule_beyond(rules, self.edition):
             raise DecodeError(f"{rule}, which the epoch's engines do not know")
 
-    def _problem(self, record: SignedRecord) -> VerificationError | None:
+    def _header_problem(self, record: SignedRecord) -> VerificationError | None:
         if record.header.kind == "epoch":
             return VerificationError("author_wrong", "an epoch is adopted, not admitted", record.id)
         if not self._epochs or record.header.coalition != self.epoch.coalition:
@@ -437,6 +470,7 @@ class Holdings:
         return self._parking.wanted()
 
     def _hold(self, verified: AnyRecord) -> None:
+        """Keep a verified record in memory, and add it to the indexes for its kind."""
         header = verified.header
         if verified.record.kind.log_of(header.outcome) == "governance":
             self.state.add(verified)
@@ -444,24 +478,27 @@ class Holdings:
             self._execution.hold(verified)
             for subject in header.subject:
                 self._about.setdefault(subject, set()).add(verified.id)
-            while self._load is not None and (oldest := self._execution.let_go()) is not None:
-                self._let_go(oldest)
+            if self._load is not None:
+                # Old records may leave memory only if they can be loaded again.
+                while (oldest := self._execution.let_go()) is not None:
+                    self._let_go(oldest)
         if self._examines:
-            self._compare(verified)
+            self._index_and_find_contradictions(verified)
         if header.kind in ("prepare", "commit"):
             self.ballots.add(verified)
         if header.kind == "comment":
             for subject in header.subject:
-                remarks = self._remarks.setdefault((subject, verified.member), [])
+                remarks = self._comment_ids.setdefault((subject, verified.member), [])
                 insort(remarks, verified.id)
                 del remarks[REMARKS_MAX:]
         if isinstance(verified.body, Voucher):
-            said = verified.body.statement
-            ends = {*self.vouchers.get(verified.member, ()), (said.not_after, len(said.onward), verified.id)}
-            self.vouchers[verified.member] = sorted(ends)[-VOUCHERS_HELD_MAX:]
+            statement = verified.body.statement
+            entry = VoucherEntry(statement.not_after, len(statement.onward), verified.id)
+            entries = {*self.vouchers.get(verified.member, ()), entry}
+            self.vouchers[verified.member] = sorted(entries)[-VOUCHERS_HELD_MAX:]
         if header.kind in ("taxonomy", "policy"):
-            named = (header.kind, header.body.digest)
-            self._by_body[named] = min(self._by_body.get(named, verified.id), verified.id)
+            body_key = (header.kind, header.body.digest)
+            self._by_body[body_key] = min(self._by_body.get(body_key, verified.id), verified.id)
             self._governance = None
 
     def let_go_unused(self) -> None:
@@ -476,12 +513,12 @@ class Holdings:
             self._slots.pop(slot, None)
         for subject in record.header.subject:
             self._permits_read.pop(subject, None)
-            held = self._about.get(subject, set())
-            held.discard(record.id)
-            if not held:
+            record_ids = self._about.get(subject, set())
+            record_ids.discard(record.id)
+            if not record_ids:
                 self._about.pop(subject, None)
 
-    def _compare(self, verified: AnyRecord) -> None:
+    def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
         """Look for earlier records that a record contradicts, and add it to the indexes.
 
         The indexes are those of launch tickets, proofs of misbehaviour and acknowledgements.
@@ -490,15 +527,15 @@ class Holdings:
         if round_ is not None:
             # A digest takes less memory than the names and ids in a round.
             digest = sha256(encode(list(round_)))
-            self._contradicts(verified, self._rounds.setdefault(digest, verified.id))
+            self._note_contradiction(verified, self._rounds.setdefault(digest, verified.id))
             if len(self._rounds) > ROUNDS_HELD_MAX:
                 self._rounds.popitem(last=False)
         slot = slot_of(verified)
         if slot is not None:
-            claims = self._claims(slot)
-            claims.add(verified.id)
-            self._contradicts(verified, min(claims))
-            self._contradicts(verified, max(claims))
+            version_ids = self._versions_in(slot)
+            version_ids.add(verified.id)
+            self._note_contradiction(verified, min(version_ids))
+            self._note_contradiction(verified, max(version_ids))
         self.launches.add(verified)
         if is_a(verified, Misbehaviour):
             self.accused.add(verified, self.directory)
@@ -510,9 +547,10 @@ class Holdings:
         news, self._news = self._news, News()
         return news
 
-    def _contradicts(self, verified: AnyRecord, other: bytes) -> None:
-        pair = (min(verified.id, other), max(verified.id, other))
-        if pair[0] != pair[1]:
+    def _note_contradiction(self, verified: AnyRecord, other: bytes) -> None:
+        """Note that a record contradicts the record with the id `other`, unless that is its own id."""
+        if other != verified.id:
+            pair = (min(verified.id, other), max(verified.id, other))
             self.put_back(verified.member, pair)
 
     def put_back(self, member: str, pair: tuple[bytes, bytes]) -> None:
@@ -531,8 +569,8 @@ class Holdings:
             return ()
         pairs, self._contradictions = self._contradictions, {}
         unproved = (pair for member in sorted(pairs) for pair in pairs[member] if not self._is_proved(pair))
-        found = [(self.get(one), self.get(other)) for one, other in unproved]
-        return tuple((one, other) for one, other in found if one is not None and other is not None)
+        record_pairs = [(self.get(one), self.get(other)) for one, other in unproved]
+        return tuple((one, other) for one, other in record_pairs if one is not None and other is not None)
 
     def _is_proved(self, pair: tuple[bytes, bytes]) -> bool:
         proofs = only(Misbehaviour, self.state.adverse_about(pair))
@@ -545,7 +583,7 @@ class Holdings:
 
     def promoted_in(self, slot: Slot) -> frozenset[bytes]:
         """Ids of the promoted actuations of a slot that are held or stored."""
-        return frozenset(self._claims(slot))
+        return frozenset(self._versions_in(slot))
 
     def adverse_about(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
         """Adverse records about any of the subjects, in the order of their ids.
@@ -557,8 +595,12 @@ class Holdings:
 
     def remarks_on(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
         """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
-        found = sorted(i for member in self.epoch.members for i in self._remarks.get((subject, member), ()))
-        return only(Comment, map(self.peek, found))
+        comment_ids = sorted(
+            comment_id
+            for member in self.epoch.members
+            for comment_id in self._comment_ids.get((subject, member), ())
+        )
+        return only(Comment, map(self.peek, comment_ids))
 
     def _may_take_back(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
         target = self.get(subject)
@@ -594,7 +636,7 @@ class Holdings:
         return record if is_a(record, form) else None
 
     def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
-        """Those of some records that are held and of one kind, in the order of `ids`."""
+        """The held records with these ids whose bodies have this form, in the order of `ids`."""
         return only(form, map(self.get, ids))
 
     def every(self, form: type[B]) -> list[VerifiedRecord[B]]:
@@ -606,25 +648,32 @@ class Holdings:
         slot = slot_of(record)
         if slot is None:
             return ()
-        held = (self.get(i) for i in sorted(self._claims(slot) - {record.id})[:SLOT_RIVALS_MAX])
-        return tuple(rival for rival in held if rival is not None)
+        rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
+        return tuple(rival for rival in map(self.get, rival_ids) if rival is not None)
 
     def second_runs(self, intent: AnyRecord, tickets: Iterable[AnyRecord]) -> tuple[AnyRecord, ...]:
         """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
-        others = [found for i in self.launches.others(intent) if (found := self.get(i)) is not None]
-        return tuple(other for other in others if any(is_second_run(intent, other, each) for each in tickets))
+        others = [other for other in map(self.get, self.launches.others(intent)) if other is not None]
 
-    def _claims(self, slot: Slot) -> set[bytes]:
-        """The promoted actuations of a slot. The store is read once, and again if the slot was forgotten."""
-        claims = self._slots.get(slot)
-        if claims is None:
+        def reuses_ticket(other: AnyRecord) -> bool:
+            return any(is_second_run(intent, other, ticket) for ticket in tickets)
+
+        return tuple(filter(reuses_ticket, others))
+
+    def _versions_in(self, slot: Slot) -> set[bytes]:
+        """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
+
+        The result is the cached set itself. The store is read once, and again if the slot has left the cache.
+        """
+        version_ids = self._slots.get(slot)
+        if version_ids is None:
             stored = self._load_slot(slot) if self._load_slot is not None else ()
-            claims = self._slots[slot] = {record.id for record in stored}
+            version_ids = self._slots[slot] = {record.id for record in stored}
             while len(self._slots) > SLOTS_HELD_MAX and self._load_slot is not None:
                 self._slots.popitem(last=False)
-        while len(claims) > SLOT_RIVALS_MAX:
-            claims.remove(max(claims))
-        return claims
+        while len(version_ids) > SLOT_RIVALS_MAX:
+            version_ids.remove(max(version_ids))
+        return version_ids
 
     def under(self, permit: bytes) -> tuple[AnyRecord, ...]:
         """The records of starts and outputs under a permit, as `about` returns them.
@@ -650,5 +699,5 @@ class Holdings:
         return self._held_about(subject)
 
     def _held_about(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        held = (self.get(i) for i in sorted(self._about.get(subject, ())))
-        return tuple(record for record in held if record is not None)
+        records = (self.get(record_id) for record_id in sorted(self._about.get(subject, ())))
+        return tuple(record for record in records if record is not None)

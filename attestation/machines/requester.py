@@ -106,7 +106,7 @@ are 12 of 50 asks."""
 OVER_KEPT_MAX: Final = 64
 """Finished intents that stay in memory: the last ones that were used. Others are loaded when they are needed."""
 
-_SOON: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
+_BRIEF_DECLINES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
 """Codes of members that vote again after a few seconds."""
 
 
@@ -133,59 +133,60 @@ class Requester:
         self._started = started
         self._load = load
         self._under_way: dict[bytes, Pursuit] = {}
-        self._over: OrderedDict[bytes, Pursuit] = OrderedDict()
+        self._finished: OrderedDict[bytes, Pursuit] = OrderedDict()
         self._by_ask: dict[bytes, bytes] = {}
         self._turn = 0
 
     def peek(self, intent: bytes) -> Pursuit | None:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
-        return self._under_way.get(intent) or self._over.get(intent)
+        return self._under_way.get(intent) or self._finished.get(intent)
 
     def pursuit(self, intent: bytes) -> Pursuit | None:
         """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
-        found = self.peek(intent)
-        if found is None and self._load is not None:
-            found = self._load(intent)
-        if found is not None:
-            self._place(found)
-        return found
+        pursuit = self.peek(intent)
+        if pursuit is None and self._load is not None:
+            pursuit = self._load(intent)
+        if pursuit is not None:
+            self._remember(pursuit)
+        return pursuit
 
     def under_way(self) -> tuple[Pursuit, ...]:
         """The intents that news or time may change, in the order of their ids."""
-        return tuple(self._under_way[i] for i in sorted(self._under_way))
+        return tuple(self._under_way[intent_id] for intent_id in sorted(self._under_way))
 
     def pursuits(self) -> tuple[Pursuit, ...]:
         """The intents in memory: all that are under way, and the finished ones that were used last."""
-        held = {**self._over, **self._under_way}
-        return tuple(held[i] for i in sorted(held))
+        in_memory = {**self._finished, **self._under_way}
+        return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
-    def _place(self, pursuit: Pursuit) -> None:
+    def _remember(self, pursuit: Pursuit) -> None:
         """Keep an intent in memory while it is under way, or among the finished ones that were used last."""
         intent = pursuit.intent.id
         if pursuit.is_under_way():
-            self._over.pop(intent, None)
+            self._finished.pop(intent, None)
             self._under_way[intent] = pursuit
             return
         self._under_way.pop(intent, None)
-        self._over[intent] = pursuit
-        self._over.move_to_end(intent)
-        while len(self._over) > OVER_KEPT_MAX and self._load is not None:
-            self._over.popitem(last=False)
+        self._finished[intent] = pursuit
+        self._finished.move_to_end(intent)
+        while len(self._finished) > OVER_KEPT_MAX and self._load is not None:
+            self._finished.popitem(last=False)
 
     def handle(self, now: float, event: Event) -> tuple[Effect, ...]:
+        """Process one event. Apply the effects in their order: records are stored before they are sent or used."""
         match event:
             case IntentFiled():
-                return self._file(now, event)
+                return self._file_intent(now, event)
             case Attested():
-                return self._attested(now, event)
+                return self._take_evidence(now, event)
             case VoteArrived():
-                return self._count(now, event)
+                return self._count_vote(now, event)
             case Declined():
-                return self._declined(now, event)
+                return self._take_decline(now, event)
             case NewsArrived():
-                return self._news(now, event.members)
+                return self._take_news(now, event.members)
             case AskAgain():
-                return self._again(now, event.intent)
+                return self._ask_again(now, event.intent)
             case Withdrawn():
                 return self._withdraw(event.intent)
             case Narrowed():
@@ -193,17 +194,20 @@ class Requester:
             case TimePassed():
                 return self._tick(now)
 
-    def _file(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
+    def _file_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
+        """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing."""
         admission = self._holdings.admit((*event.offered, event.intent))
         if admission.rejected:
-            raise admission.rejected[0][1]
+            _, error = admission.rejected[0]
+            raise error
         intent = self._holdings.get(event.intent.id, Intent)
         if intent is None:
             raise LocalProtocolError("an intent that was filed here does not verify")
         known = self.pursuit(intent.id)
         if known is not None:
             return (Settled(intent.id, known.standing),)
-        offered = tuple(r for o in event.offered if (r := self._holdings.get(o.id)) is not None)
+        verified_offers = (self._holdings.get(record.id) for record in event.offered)
+        offered = tuple(record for record in verified_offers if record is not None)
         pursuit = Pursuit(
             intent=intent,
             offered=offered,
@@ -212,9 +216,10 @@ class Requester:
             asks=event.asks,
             backoff=pause_after(event.asks),
         )
-        self._place(pursuit)
-        others = (r.record for r in admission.admitted if r.record not in event.offered)
-        stored = StoreOwn((*event.offered, *(r for r in others if r.id != intent.id), event.intent))
+        self._remember(pursuit)
+        admitted = (verified.record for verified in admission.admitted)
+        unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
+        stored = StoreOwn((*event.offered, *unparked, event.intent))
         if event.asks:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
             pursuit.standing, pursuit.ask_next = "held", now
@@ -225,7 +230,7 @@ class Requester:
             return (stored, WakeAt(pursuit.ask_next))
         return (stored, *self._ask(now, pursuit))
 
-    def _attested(self, now: float, event: Attested) -> tuple[Effect, ...]:
+    def _take_evidence(self, now: float, event: Attested) -> tuple[Effect, ...]:
         """Take new evidence. A deferred intent is asked for again if that changes the own judgement."""
         pursuit = self.pursuit(event.intent)
         if pursuit is None or pursuit.standing in ENDED:
@@ -234,40 +239,46 @@ class Requester:
         evidence = self._holdings.get(event.attestation.id)
         if evidence is None:
             raise LocalProtocolError("evidence that was written here does not verify")
-        pursuit.offered = (*(r for r in pursuit.offered if r.header.kind != "attestation"), evidence)
+        other_offers = (record for record in pursuit.offered if record.header.kind != "attestation")
+        pursuit.offered = (*other_offers, evidence)
         if pursuit.standing == "asking" and not event.asks:
+            # A set, even an empty one, marks news to look at when the open ask is over.
             pursuit.meanwhile = pursuit.meanwhile or set()
-        asks = event.asks or (pursuit.is_waiting() and self._is_news(now, pursuit))
-        return (StoreOwn((event.attestation,)), *(self._ask(now, pursuit) if asks else ()))
+        stored = StoreOwn((event.attestation,))
+        must_ask = event.asks or (pursuit.is_waiting() and self._judgement_changes(now, pursuit))
+        return (stored, *self._ask(now, pursuit)) if must_ask else (stored,)
 
     def _ask(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
-        """Open a new t."""
+        """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
+
+        The intent expires if it is too old or has used up its asks.
+        """
         if pursuit.asks >= ASKS_PER_INTENT_MAX or pursuit.is_old(now):
             return self._expire(pursuit)
-        last = max(pursuit.ask.body.t if pursuit.ask is not None else 0, pursuit.after)
+        last_t = max(pursuit.ask.body.t if pursuit.ask is not None else 0, pursuit.after)
         # No vote on a t before the epoch counts.
-        begun = self._holdings.epoch.body.started
-        t = max(int(now), last + 1, self._started + START_MARGIN_S + 1, begun)
+        epoch_start = self._holdings.epoch.body.started
+        t = max(int(now), last_t + 1, self._started + START_MARGIN_S + 1, epoch_start)
         if t > now + ASK_AHEAD_S - 1:
             pursuit.standing = "held"
             pursuit.ask_next = float(t - ASK_AHEAD_S + 1)
-            self._place(pursuit)
+            self._remember(pursuit)
             return (WakeAt(pursuit.ask_next),)
         relied = gather(pursuit.intent, self._holdings, t, pursuit.offered)
         epoch = self._holdings.epoch
-        ask = self._write(pursuit, relied.ask(pursuit.intent.id, epoch, t), t)
+        ask = self._sign(pursuit, relied.ask(pursuit.intent.id, epoch, t), t)
         self._holdings.hold(ask)
         pursuit.attached = attached_to(pursuit.intent, relied.all())
         if pursuit.ask is not None:
             self._by_ask.pop(pursuit.ask.id, None)
-        pursuit.ask, pursuit.considered = ask, self._at_hand(pursuit, relied)
+        pursuit.ask, pursuit.considered = ask, self._ids_at_hand(pursuit, relied)
         pursuit.votes, pursuit.declined, pursuit.resent = {}, {}, {}
         pursuit.meanwhile = None
         pursuit.asks += 1
         pursuit.asked_at, pursuit.waits_until = now, now + votes_wait_s(pursuit.attached)
         pursuit.ask_next = None
         pursuit.standing = "asking"
-        self._place(pursuit)
+        self._remember(pursuit)
         self._by_ask[ask.id] = pursuit.intent.id
         return (
             StoreOwn((ask.record,)),
@@ -275,12 +286,12 @@ class Requester:
             WakeAt(pursuit.waits_until),
         )
 
-    def _find(self, ask: bytes) -> Pursuit | None:
+    def _pursuit_of_ask(self, ask: bytes) -> Pursuit | None:
         intent = self._by_ask.get(ask)
         return self._under_way.get(intent) if intent is not None else None
 
-    def _count(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
-        pursuit = self._find(event.ask)
+    def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
+        pursuit = self._pursuit_of_ask(event.ask)
         if pursuit is None or pursuit.standing != "asking" or pursuit.ask is None:
             return ()
         if event.vote.header.kind != "vote":
@@ -296,26 +307,29 @@ class Requester:
             pursuit.declined.setdefault(vote.member, "vote_wrong")
         return self._conclude(now, pursuit)
 
-    def _declined(self, now: float, event: Declined) -> tuple[Effect, ...]:
-        pursuit = self._find(event.ask)
+    def _take_decline(self, now: float, event: Declined) -> tuple[Effect, ...]:
+        """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
+        pursuit = self._pursuit_of_ask(event.ask)
         if pursuit is None or pursuit.standing != "asking" or pursuit.ask is None:
             return ()
         sent = pursuit.resent.setdefault(event.member, set())
-        wanted, _ = lineage_of((i for i in event.missing if i not in sent), self._holdings.get)
+        wanted, _ = lineage_of(
+            (record_id for record_id in event.missing if record_id not in sent), self._holdings.get
+        )
         if not wanted:
             pursuit.declined[event.member] = event.code
             return self._conclude(now, pursuit)
         # Send the same ask, with the same t, together with the records that the voter lacks.
-        before = () if sent else pursuit.attached
-        lacked = within(FRAME_BYTES_MAX // 2, (wanted[i].record for i in sorted(wanted)))
+        first_attached = () if sent else pursuit.attached
+        lacked = within(FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted)))
         sent.update(record.id for record in lacked)
-        attached = tuple({record.id: record for record in (*before, *lacked)}.values())
-        again = SendAsk(pursuit.ask.record, attached, (event.member,))
+        attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
+        resend = SendAsk(pursuit.ask.record, attached, (event.member,))
         # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
         # records than it can name or one frame can hold.
         until = min(now + votes_wait_s(attached), pursuit.asked_at + ASK_PAST_S - ASK_AHEAD_S)
         pursuit.waits_until = max(pursuit.waits_until, until)
-        return (again, WakeAt(pursuit.waits_until))
+        return (resend, WakeAt(pursuit.waits_until))
 
     def _conclude(self, now: float, pursuit: Pursuit, *, waited: bool = False) -> tuple[Effect, ...]:
         """Settle an intent when no better result is possible, all members have answered, or the wait is over.
@@ -329,35 +343,54 @@ class Requester:
         epoch = self._holdings.epoch
         votes = tuple(pursuit.votes.values())
         answered = set(pursuit.votes) | set(pursuit.declined)
-        final = waited or answered >= set(epoch.members)
-        if len(votes) < epoch.quorum and not final:
+        is_final = waited or answered >= set(epoch.members)
+        if len(votes) < epoch.quorum and not is_final:
             return ()
-        doubted = self._holdings.discounted(epoch.id)
-        result = tally(votes, pursuit.ask, pursuit.intent, epoch, doubted)
+        discounted = self._holdings.discounted(epoch.id)
+        result = tally(votes, pursuit.ask, pursuit.intent, epoch, discounted)
         if isinstance(result, Permitted) and pursuit.together:
-            result = left_to_wait_for(result, votes, pursuit.ask, pursuit.intent, epoch, doubted) or result
+            result = left_to_wait_for(result, votes, pursuit.ask, pursuit.intent, epoch, discounted) or result
         if isinstance(result, Permitted):
             silent = frozenset(epoch.members) - answered
-            odd = contradicted(votes, epoch)
-            if any(vote.member in odd for vote in result.votes):
-                # A false vote does no harm to a claim. But no bundle with it can be judged again.
-                other = tally(votes, pursuit.ask, pursuit.intent, epoch, doubted | odd)
-                if isinstance(other, Permitted) and other.claims == result.claims:
-                    result = other
-                elif not final:
-                    return ()
-                elif silent and now < pursuit.asked_at + BETTER_VOTES_S:
-                    pursuit.waits_until = now + votes_wait_s(pursuit.attached)
-                    again = SendAsk(pursuit.ask.record, pursuit.attached, tuple(sorted(silent)))
-                    return (again, WakeAt(pursuit.waits_until))
-            if final or not could_be_more(result, votes, pursuit.ask, pursuit.intent, epoch, silent, doubted):
-                return self._permit(pursuit, result)
-            return ()
+            return self._permit_or_wait(now, pursuit, result, silent, discounted, is_final=is_final)
         if isinstance(result, RefusedByQuorum):
             return self._refuse(pursuit, result)
-        if not final:
+        if not is_final:
             return ()
         return self._defer(now, pursuit, result, epoch.quorum)
+
+    def _permit_or_wait(
+        self,
+        now: float,
+        pursuit: Pursuit,
+        permitted: Permitted,
+        silent: frozenset[str],
+        discounted: frozenset[str],
+        *,
+        is_final: bool,
+    ) -> tuple[Effect, ...]:
+        """Sign the permit, unless a silent member could still replace a contradicted vote or widen the claims.
+
+        Args:
+            is_final: whether all members have answered, or the wait is over.
+        """
+        ask, epoch, votes = pursuit.last_ask(), self._holdings.epoch, tuple(pursuit.votes.values())
+        suspects = contradicted(votes, epoch)
+        has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
+        if has_suspect_vote:
+            # A false vote does no harm to a claim. But no bundle with it can be judged again.
+            without_suspects = tally(votes, ask, pursuit.intent, epoch, discounted | suspects)
+            if isinstance(without_suspects, Permitted) and without_suspects.claims == permitted.claims:
+                permitted = without_suspects
+            elif not is_final:
+                return ()
+            elif silent and now < pursuit.asked_at + BETTER_VOTES_S:
+                pursuit.waits_until = now + votes_wait_s(pursuit.attached)
+                resend = SendAsk(ask.record, pursuit.attached, tuple(sorted(silent)))
+                return (resend, WakeAt(pursuit.waits_until))
+        if not is_final and could_be_more(permitted, votes, ask, pursuit.intent, epoch, silent, discounted):
+            return ()
+        return self._permit(pursuit, permitted)
 
     def _permit(self, pursuit: Pursuit, result: Permitted) -> tuple[Effect, ...]:
         ask = pursuit.last_ask()
@@ -373,9 +406,10 @@ class Requester:
             votes=tuple(sorted(vote.id for vote in result.votes)),
             expires=result.expires,
         )
-        pursuit.permit = self._write(pursuit, body, body.t)
+        pursuit.permit = self._sign(pursuit, body, body.t)
         self._holdings.hold(pursuit.permit)
-        causes = (c for v in result.votes for j in v.body.judgements for c in j.outcome.causes)
+        judgements = (judgement for vote in result.votes for judgement in vote.body.judgements)
+        causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
         pursuit.causes = union(tuple(causes))
         pursuit.needs = ()
         stored = (*pursuit.signed_votes(), pursuit.permit.record)
@@ -387,7 +421,7 @@ class Requester:
         if pursuit is None or pursuit.permit is None:
             return ()
         body = msgspec.structs.replace(pursuit.permit.body, salt=NO_SALT, claims=event.claims)
-        pursuit.permit = self._write(pursuit, body, pursuit.permit.header.at + 1)
+        pursuit.permit = self._sign(pursuit, body, pursuit.permit.header.at + 1)
         self._holdings.hold(pursuit.permit)
         return (StoreOwn((pursuit.permit.record,)),)
 
@@ -403,13 +437,13 @@ class Requester:
             epoch=epoch.id,
             votes=tuple(sorted(vote.id for vote in result.votes)),
         )
-        pursuit.refusal = self._write(pursuit, body, body.t)
+        pursuit.refusal = self._sign(pursuit, body, body.t)
         self._holdings.hold(pursuit.refusal)
         pursuit.causes, pursuit.needs = result.causes, ()
         stored = (*pursuit.signed_votes(), pursuit.refusal.record)
         return (StoreOwn(stored), *self._settle(pursuit, "refused"))
 
-    def _write(self, pursuit: Pursuit, body: B, at: int) -> VerifiedRecord[B]:
+    def _sign(self, pursuit: Pursuit, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent. It is not held yet."""
         intent, directory = pursuit.intent, self._holdings.directory
         return self._author.write_verified(
@@ -417,19 +451,22 @@ class Requester:
         )
 
     def _defer(self, now: float, pursuit: Pursuit, result: Undecided, quorum: int) -> tuple[Effect, ...]:
+        """Let an undecided intent wait: `held` if fewer members than a quorum voted, otherwise `deferred`."""
         pursuit.causes, pursuit.needs = result.causes, result.needs
         if pursuit.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
             return self._expire(pursuit)
         standing: Standing = "held" if len(result.votes) < quorum else "deferred"
-        silent = len(pursuit.votes) < len(self._holdings.epoch.members)
+        lacks_votes = len(pursuit.votes) < len(self._holdings.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
-        wake = [WakeAt(float(pursuit.intent.header.at + ASK_AGE_S_MAX + 1))]
-        if silent or self._refuses(pursuit):
+        timers = [WakeAt(float(pursuit.intent.header.at + ASK_AGE_S_MAX + 1))]
+        if lacks_votes or self._own_vote_refuses(pursuit):
             # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
             # itself. If all members answered, only news can change the result.
-            soon = not _SOON.isdisjoint(pursuit.declined.values()) or pursuit.lacks_lineage()
-            if soon and pursuit.hurries < HURRIES_MAX:
+            may_vote_soon = (
+                not _BRIEF_DECLINES.isdisjoint(pursuit.declined.values()) or pursuit.lacks_lineage()
+            )
+            if may_vote_soon and pursuit.hurries < HURRIES_MAX:
                 # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
                 # votes on an ask that is sent a few seconds later.
                 pursuit.hurries += 1
@@ -437,20 +474,23 @@ class Requester:
             else:
                 pursuit.ask_next = now + pursuit.backoff
                 pursuit.backoff = min(pursuit.backoff * 2, ASK_BACKOFF_S_MAX)
-            wake.append(WakeAt(pursuit.ask_next))
-        settled = (*self._settle(pursuit, standing), *wake)
+            timers.append(WakeAt(pursuit.ask_next))
+        settled = (*self._settle(pursuit, standing), *timers)
         # News is reported only once. So the news that arrived during the wait is used now.
-        pursuit.meanwhile = pursuit.meanwhile and pursuit.meanwhile - pursuit.declined.keys()
-        return (*settled, *self._hear_some(now))
+        if pursuit.meanwhile:
+            pursuit.meanwhile = pursuit.meanwhile - pursuit.declined.keys()
+        return (*settled, *self._hear_next_batch(now))
 
-    def _refuses(self, pursuit: Pursuit) -> bool:
+    def _own_vote_refuses(self, pursuit: Pursuit) -> bool:
         """Whether the own organization's vote refuses a part of an intent that is undecided."""
-        own = pursuit.votes.get(self._author.member)
-        return own is not None and any(j.outcome.mode == Mode.REFUSE for j in own.body.judgements)
+        own_vote = pursuit.votes.get(self._author.member)
+        return own_vote is not None and any(
+            judgement.outcome.mode == Mode.REFUSE for judgement in own_vote.body.judgements
+        )
 
     def _settle(self, pursuit: Pursuit, standing: Standing) -> tuple[Effect, ...]:
         pursuit.standing = standing
-        self._place(pursuit)
+        self._remember(pursuit)
         if pursuit.ask is not None:
             # Votes that arrive later are ignored.
             self._by_ask.pop(pursuit.ask.id, None)
@@ -461,93 +501,102 @@ class Requester:
         pursuit.ask_next = None
         return (StoreOwn(pursuit.signed_votes()), *self._settle(pursuit, "expired"))
 
-    def _news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
+    def _take_news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
         """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
-        back, news = set(members), self._holdings.take_news()
+        reachable, news = set(members), self._holdings.take_news()
         pursuits, epoch = self.under_way(), self._holdings.epoch.id
         self._turn += 1
         for number, pursuit in enumerate(pursuits):
             # One intent in turn is looked at in any case: time changes what counts, too.
             in_turn = number == self._turn % len(pursuits)
             is_asking = pursuit.standing == "asking"
-            if is_asking or back or in_turn or news.concerns(pursuit) or pursuit.is_outdated(epoch):
-                pursuit.meanwhile = back | (pursuit.meanwhile or set())
-        return self._hear_some(now)
+            if is_asking or reachable or in_turn or news.concerns(pursuit) or pursuit.is_outdated(epoch):
+                pursuit.meanwhile = reachable | (pursuit.meanwhile or set())
+        return self._hear_next_batch(now)
 
-    def _hear_some(self, now: float) -> tuple[Effect, ...]:
-        """Look at some of the waiting intents that news concerns, and at the others in the next event."""
-        concerned = [p for p in self.under_way() if p.is_waiting() and p.meanwhile is not None]
-        chosen = some_of(concerned)
-        effects: list[Effect] = [WakeAt(now)] if len(chosen) < len(concerned) else []
-        for pursuit in chosen:
-            back, pursuit.meanwhile = pursuit.meanwhile, None
+    def _hear_next_batch(self, now: float) -> tuple[Effect, ...]:
+        """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
+        concerned = [
+            pursuit for pursuit in self.under_way() if pursuit.is_waiting() and pursuit.meanwhile is not None
+        ]
+        batch = some_of(concerned)
+        effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
+        for pursuit in batch:
+            reachable, pursuit.meanwhile = pursuit.meanwhile, None
             if not pursuit.asks:
                 # Its first ask is due already, or waits for a device.
                 continue
-            effects.extend(self._hear(now, pursuit, back or set()))
+            effects.extend(self._hear(now, pursuit, reachable or set()))
         return tuple(effects)
 
-    def _hear(self, now: float, pursuit: Pursuit, back: set[str]) -> tuple[Effect, ...]:
+    def _hear(self, now: float, pursuit: Pursuit, reachable: set[str]) -> tuple[Effect, ...]:
         """Ask again if new records change the judgement, a silent member is back, or the epoch has changed."""
-        returned = self._has_returned(pursuit, back)
-        if returned or pursuit.is_outdated(self._holdings.epoch.id) or self._is_news(now, pursuit):
-            return self._soon(now, pursuit)
+        returned = self._count_returns(pursuit, reachable)
+        if returned or pursuit.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, pursuit):
+            return self._ask_soon(now, pursuit)
         return ()
 
-    def _has_returned(self, pursuit: Pursuit, back: set[str]) -> bool:
-        """Whether one of these members did not vote, and has not returned too often for this intent."""
-        silent = (set(self._holdings.epoch.members) - set(pursuit.votes)) & back
-        counted = {name for name in silent if pursuit.returns.get(name, 0) < RETURNS_MAX}
-        for name in counted:
-            pursuit.returns[name] = pursuit.returns.get(name, 0) + 1
+    def _count_returns(self, pursuit: Pursuit, reachable: set[str]) -> bool:
+        """Count a return for each member that did not vote and is reachable again. Returns whether any was counted.
+
+        A member's return counts at most `RETURNS_MAX` times for one intent.
+        """
+        silent = (set(self._holdings.epoch.members) - set(pursuit.votes)) & reachable
+        counted = {member for member in silent if pursuit.returns.get(member, 0) < RETURNS_MAX}
+        for member in counted:
+            pursuit.returns[member] = pursuit.returns.get(member, 0) + 1
         return bool(counted)
 
-    def _is_news(self, now: float, pursuit: Pursuit) -> bool:
+    def _judgement_changes(self, now: float, pursuit: Pursuit) -> bool:
         """Whether new records, favourable or adverse, change this organization's own judgement.
 
         Other members judge by the same function of the same records. Records that change nothing cause no ask, because
-        the number of asks is limited.
+        the number of asks is limited. The new records are noted as considered, so they are news only once.
         """
         relied = gather(pursuit.intent, self._holdings, int(now), pursuit.offered)
-        at_hand = self._at_hand(pursuit, relied)
+        at_hand = self._ids_at_hand(pursuit, relied)
         # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
         absent = self._holdings.get_all(pursuit.considered - at_hand, Observation)
-        gone = {record.id for record in absent if is_statement(record, 0)}
-        if at_hand <= pursuit.considered and not gone:
+        withdrawn = {record.id for record in absent if is_statement(record, 0)}
+        if at_hand <= pursuit.considered and not withdrawn:
             return False
-        pursuit.considered = (pursuit.considered | at_hand) - gone
-        own = pursuit.votes.get(self._author.member)
+        pursuit.considered = (pursuit.considered | at_hand) - withdrawn
+        own_vote = pursuit.votes.get(self._author.member)
         governance = self._holdings.governance()
-        if own is None or governance is None:
+        if own_vote is None or governance is None:
             return True
-        ask = self._write(pursuit, relied.ask(pursuit.intent.id, self._holdings.epoch, int(now)), int(now))
+        ask = self._sign(pursuit, relied.ask(pursuit.intent.id, self._holdings.epoch, int(now)), int(now))
         judgement = judge(build_case(governance, self._holdings, pursuit.intent, ask, relied.all()))
-        return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
+        if isinstance(judgement, Fault):
+            return True
+        return decisive(judgement.classes) != decisive(own_vote.body.judgements)
 
-    def _at_hand(self, pursuit: Pursuit, gathered: Gathered) -> frozenset[bytes]:
+    def _ids_at_hand(self, pursuit: Pursuit, gathered: Gathered) -> frozenset[bytes]:
         """The ids of the records that an ask can rely on, and of the adverse records against them.
 
         Adverse records are included, because people must not be asked to approve an intent that is refused.
+        This also updates `pursuit.awaited`.
         """
         relied = gathered.all()
-        against, links = adverse_to({pursuit.intent.id, *relied}, self._holdings)
+        adverse, links = adverse_to({pursuit.intent.id, *relied}, self._holdings)
         pursuit.awaited = gathered.awaited | links.keys()
-        return frozenset({*relied, *against})
+        return frozenset({*relied, *adverse})
 
-    def _soon(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
-        at = pursuit.asked_at + NEWS_GAP_S
-        if now >= at:
+    def _ask_soon(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
+        """Ask now, or as soon as `NEWS_GAP_S` has passed since the last ask."""
+        earliest = pursuit.asked_at + NEWS_GAP_S
+        if now >= earliest:
             return self._ask(now, pursuit)
-        pursuit.ask_next = at if pursuit.ask_next is None else min(pursuit.ask_next, at)
-        self._place(pursuit)
+        pursuit.ask_next = earliest if pursuit.ask_next is None else min(pursuit.ask_next, earliest)
+        self._remember(pursuit)
         return (WakeAt(pursuit.ask_next),)
 
-    def _again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
+    def _ask_again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
         pursuit = self.pursuit(intent)
         if pursuit is None or pursuit.standing in ("asking", *ENDED):
             return ()
         # A permit that has lapsed must not be the answer meanwhile.
-        return self._ask(now, pursuit) if pursuit.standing == "permitted" else self._soon(now, pursuit)
+        return self._ask(now, pursuit) if pursuit.standing == "permitted" else self._ask_soon(now, pursuit)
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
         """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
@@ -559,7 +608,9 @@ class Requester:
         return (StoreOwn(pursuit.signed_votes()), *self._settle(pursuit, "withdrawn"))
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
-        effects, due = [*self._hear_some(now)], list[Pursuit]()
+        """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
+        effects = list(self._hear_next_batch(now))
+        due: list[Pursuit] = []
         for pursuit in self.under_way():
             if pursuit.standing == "asking" and now >= pursuit.waits_until:
                 effects.extend(self._conclude(now, pursuit, waited=True))
@@ -567,7 +618,7 @@ class Requester:
                 effects.extend(self._expire(pursuit))
             elif pursuit.ask_next is not None and now >= pursuit.ask_next and pursuit.standing != "asking":
                 due.append(pursuit)
-        chosen = some_of(due)
-        for pursuit in chosen:
+        batch = some_of(due)
+        for pursuit in batch:
             effects.extend(self._ask(now, pursuit))
-        return (*effects, WakeAt(now)) if len(chosen) < len(due) else tuple(effects)
+        return (*effects, WakeAt(now)) if len(batch) < len(due) else tuple(effects)

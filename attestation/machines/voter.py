@@ -107,78 +107,80 @@ class Voter:
         self._author = author
         self._holdings = holdings
         self._started = started
-        self._gone_through: set[str] | None = set() if catches_up else None
+        self._members_read: set[str] | None = set() if catches_up else None
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
     def caught_up_with(self, member: str) -> None:
         """Note that this process has gone through all governance records of a member."""
-        if self._gone_through is not None:
-            self._gone_through.add(member)
+        if self._members_read is not None:
+            self._members_read.add(member)
 
     def fell_behind(self, member: str) -> None:
         """Note that this process has to go through the governance records of a member again."""
-        if self._gone_through is not None:
-            self._gone_through.discard(member)
+        if self._members_read is not None:
+            self._members_read.discard(member)
 
     def has_read(self, members: AbstractSet[str]) -> bool:
         """Whether this process has gone through the governance records of all these members."""
-        return self._gone_through is not None and members <= self._gone_through
+        return self._members_read is not None and members <= self._members_read
 
     def votes(self, now: int) -> bool:
         """Whether the voter votes on an ask that is made now."""
-        return now > self._started + START_MARGIN_S and not self._behind()
+        return now > self._started + START_MARGIN_S and not self._members_to_read()
 
-    def _behind(self) -> int:
+    def _members_to_read(self) -> int:
         """The number of members whose records the voter still has to go through before it votes.
 
         The voter needs the records of a quorum. Its own records count, too, so it needs one other member less. It waits
         for none while its organization is no member.
         """
-        if self._gone_through is None or self._author.member not in self._holdings.epoch.members:
+        if self._members_read is None or self._author.member not in self._holdings.epoch.members:
             return 0
         epoch = self._holdings.epoch
         others = set(epoch.members) - {self._author.member}
-        return max(min(epoch.quorum - 1, len(others)) - len(others & self._gone_through), 0)
+        needed = min(epoch.quorum - 1, len(others))
+        return max(needed - len(others & self._members_read), 0)
 
     def handle(self, now: int, event: AskArrived) -> tuple[Effect, ...]:
-        """Judge an ask.
+        """Admit an ask and its attached records, and answer with a vote or a decline. Apply the effects in order.
 
         Args:
             now: this node's clock, in whole seconds.
         """
         ask_id = event.ask.id
         admission = self._holdings.admit((*event.attached, event.ask), event.source)
-        kept = tuple(r.record for r in admission.admitted)
-        effects: list[Effect] = [StoreRecords(kept)] if kept else []
+        new_records = tuple(verified.record for verified in admission.admitted)
+        effects: list[Effect] = [StoreRecords(new_records)] if new_records else []
         ask = self._holdings.peek(ask_id)
         if not is_a(ask, Ask):
-            directory = self._holdings.directory
-            missing = tuple(i for r in admission.parked if (i := directory.wants(r)) is not None)
+            authorities = map(self._holdings.directory.wants, admission.parked)
+            missing = tuple(authority for authority in authorities if authority is not None)
             code = "records_missing" if missing else "ask_unreadable"
             return (*effects, Decline(ask_id, code, missing=missing))
         return (*effects, *self._answer(now, ask))
 
     def _answer(self, now: int, ask: VerifiedRecord[Ask]) -> tuple[Effect, ...]:
+        """Vote on a verified ask, or decline it if one of the module's three laws forbids a vote."""
         body = ask.body
-        if not now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S:
+        is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
+        if not is_timely:
             return (Decline(ask.id, "clock", f"t is {body.t - now} s from this clock"),)
-        while self._votes and next(iter(self._votes))[1] < now - ASK_PAST_S:
-            # Nobody can ask for this vote again.
-            self._votes.popitem(last=False)
+        self._forget_old_votes(now)
         earlier = self._votes.get((body.intent, body.t))
         if earlier is not None:
-            if earlier[0] == ask.id:
-                # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
-                return (StoreVote(body.intent, body.t, earlier[1]), SendVote(ask.id, earlier[1]))
-            return (Decline(ask.id, "asked_twice", "another ask for this intent and t was answered"),)
+            answered_ask, vote = earlier
+            if answered_ask != ask.id:
+                return (Decline(ask.id, "asked_twice", "another ask for this intent and t was answered"),)
+            # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
+            return (StoreVote(body.intent, body.t, vote), SendVote(ask.id, vote))
         if body.t <= self._started + START_MARGIN_S:
             return (
                 Decline(ask.id, "starting", f"this node votes on t after {self._started + START_MARGIN_S}"),
             )
-        behind = self._behind()
+        behind = self._members_to_read()
         if behind:
             return (Decline(ask.id, "starting", f"records of {behind} members were not gone through yet"),)
-        case = self._case(ask)
+        case = self._case_or_decline(ask)
         if isinstance(case, Decline):
             return (case,)
         if ask.member != case.intent.member:
@@ -187,9 +189,17 @@ class Voter:
         judgement = judge(case)
         if isinstance(judgement, Fault):
             return (Decline(ask.id, judgement.code, judgement.detail),)
-        return self._vote(case, judgement)
+        return self._sign_vote(case, judgement)
 
-    def _case(self, ask: VerifiedRecord[Ask]) -> Case | Decline:
+    def _forget_old_votes(self, now: int) -> None:
+        """Drop the oldest votes while their t is before the clock's window. Nobody can ask for them again."""
+        while self._votes:
+            _, t = next(iter(self._votes))
+            if t >= now - ASK_PAST_S:
+                return
+            self._votes.popitem(last=False)
+
+    def _case_or_decline(self, ask: VerifiedRecord[Ask]) -> Case | Decline:
         """The case: all records that the ask names, and the adverse records that are held against them.
 
         If a record is missing or unreadable, the answer is to decline.
@@ -198,9 +208,14 @@ class Voter:
         if governance is None:
             return Decline(ask.id, "governance_missing", "taxonomy or policies of the epoch have not arrived")
         epoch = governance.epoch
-        if not any(e.scope == epoch.coalition and e.epoch == epoch.id for e in ask.body.epochs):
+        names_this_epoch = any(
+            reference.scope == epoch.coalition and reference.epoch == epoch.id
+            for reference in ask.body.epochs
+        )
+        if not names_this_epoch:
             return Decline(ask.id, "epoch_other", f"this node is in epoch {epoch.number}")
-        if self._holdings.ballots.said(self._author.member).lock is not None:
+        has_committed_next_epoch = self._holdings.ballots.said(self._author.member).lock is not None
+        if has_committed_next_epoch:
             # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
             return Decline(
                 ask.id, "epoch_changing", f"this node has committed the epoch after {epoch.number}"
@@ -210,18 +225,21 @@ class Voter:
         intent = self._holdings.get(ask.body.intent)
         relied, lacking = relied_on(ask.body, intent, self._holdings.get)
         # Anyone who judges again needs the credentials of the intents, too: if one was taken back, an input is marked.
-        authorities = (i for i in credentials_of(relied.values()) if self._holdings.get(i) is None)
-        first = () if intent is not None else (ask.body.intent,)
-        missing = tuple(dict.fromkeys((*first, *lacking, *authorities)))
+        credentials = credentials_of(relied.values())
+        missing_credentials = (
+            record_id for record_id in credentials if self._holdings.get(record_id) is None
+        )
+        missing_intent = () if intent is not None else (ask.body.intent,)
+        missing = tuple(dict.fromkeys((*missing_intent, *lacking, *missing_credentials)))
         if intent is None or missing:
-            named = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
-            return Decline(ask.id, "records_missing", f"{len(missing)} records", missing[:named])
+            ids_max = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
+            return Decline(ask.id, "records_missing", f"{len(missing)} records", missing[:ids_max])
         if not is_a(intent, Intent):
             return Decline(ask.id, "ask_unreadable", "the intent is no intent")
         relied.pop(intent.id, None)
         return build_case(governance, self._holdings, intent, ask, relied)
 
-    def _vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
+    def _sign_vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
         body = vote_body(case, judgement)
         record = self._author.write(
             "vote", body, at=case.ask.body.t, subject=(case.intent.id,), realm=case.intent.header.realm
@@ -246,28 +264,31 @@ def build_case(
     relied: dict[bytes, AnyRecord],
 ) -> Case:
     """A case with the adverse records, rivals and successors that a member holds."""
-    authorities = {r.authority for r in (intent, ask, *relied.values()) if r.authority is not None}
-    below = authorities_of_inputs(relied, holdings.get)
-    authorities |= {i for held in below.values() for i in held}
-    vouched_under = (each.body.statement.epoch for each in only(Voucher, relied.values()))
-    concerned = {intent.id, ask.id, *relied, *authorities, *vouched_under}
+    authorities = {
+        record.authority for record in (intent, ask, *relied.values()) if record.authority is not None
+    }
+    input_authorities = authorities_of_inputs(relied, holdings.get)
+    authorities |= {authority for authority_ids in input_authorities.values() for authority in authority_ids}
+    voucher_epochs = (voucher.body.statement.epoch for voucher in only(Voucher, relied.values()))
+    concerned = {intent.id, ask.id, *relied, *authorities, *voucher_epochs}
     candidates, links = adverse_to(concerned, holdings)
-    reported = links_above(relied.values(), holdings.get)
-    others = [*holdings.second_runs(intent, relied.values())]
+    relied_links = links_above(relied.values(), holdings.get)
+    rivals = [*holdings.second_runs(intent, relied.values())]
     for record in relied.values():
-        others += (*holdings.state.rivals(record), *holdings.slot_rivals(record))
+        rivals += (*holdings.state.rivals(record), *holdings.slot_rivals(record))
         if record.header.kind == "owner_policy":
-            others += holdings.state.successors(record)
-    candidates |= {other.id: other for other in others}
-    known = {i: r for i in authorities if (r := holdings.get(i)) is not None}
+            rivals += holdings.state.successors(record)
+    candidates |= {rival.id: rival for rival in rivals}
+    authority_records = {authority: holdings.get(authority) for authority in authorities}
+    known = {authority: record for authority, record in authority_records.items() if record is not None}
     return Case(
         governance=governance,
         intent=intent,
         ask=ask,
         relied=relied,
-        candidates=tuple(candidates[i] for i in sorted(candidates)),
+        candidates=tuple(candidates[record_id] for record_id in sorted(candidates)),
         known=known,
-        links={**links, **reported},
+        links={**links, **relied_links},
     )
 
 
@@ -278,11 +299,11 @@ def adverse_to(
 
     Revocations and suspensions of these reports and credentials are among the adverse records.
     """
-    found = holdings.adverse_about(concerned)
-    links = links_above(found, holdings.get)
-    reports = (record.id for record in found if is_report(record))
-    back = (r for r in holdings.adverse_about({*reports, *links}) if not is_report(r))
-    return {record.id: record for record in (*found, *back)}, links
+    adverse = holdings.adverse_about(concerned)
+    links = links_above(adverse, holdings.get)
+    reports = (record.id for record in adverse if is_report(record))
+    revocations = (record for record in holdings.adverse_about({*reports, *links}) if not is_report(record))
+    return {record.id: record for record in (*adverse, *revocations)}, links
 
 
 def vote_body(case: Case, judgement: Judgement) -> Vote:
@@ -303,11 +324,15 @@ def vote_body(case: Case, judgement: Judgement) -> Vote:
     )
     if len(encode(body)) > BOUNDS[governance.edition].vote_bytes:
         # A judgement that does not fit into a vote becomes a refusal, which tells the requester the reason.
-        body = msgspec.structs.replace(body, judgements=tuple(_unsayable(j) for j in body.judgements))
+        body = msgspec.structs.replace(
+            body,
+            judgements=tuple(_refused_as_too_large(class_judgement) for class_judgement in body.judgements),
+        )
     return body
 
 
-def _unsayable(judgement: ClassJudgement) -> ClassJudgement:
+def _refused_as_too_large(judgement: ClassJudgement) -> ClassJudgement:
+    """A short refusal with the cause `vote_large`, in place of a judgement that does not fit into a vote."""
     state = msgspec.structs.replace(
         judgement.state,
         owners=judgement.state.owners[:1],
