@@ -46,7 +46,7 @@ from comity.protocol.ways import APART
 class _Beginning:
     """The values that outputs share when they begin together.
 
-    `about` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
+    `records` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
     """
 
     core: Core
@@ -211,7 +211,7 @@ def _check_partition(core: Core, form: StartForm, beginning: _Beginning, partiti
         Refused: as `start`.
     """
     permit, intent, asset = beginning.permit, beginning.intent, beginning.asset
-    records = beginning.about.get(partition, [])
+    records = beginning.records.get(partition, [])
     _require_listed(intent.body, permit.body, asset, partition)
     if partition in promoted_partitions(records, permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
