@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -651,7 +651,7 @@ class Holdings:
         rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
         return tuple(rival for rival in map(self.get, rival_ids) if rival is not None)
 
-    def second_runs(self, intent: AnyRecord, tickets: Iterable[AnyRecord]) -> tuple[AnyRecord, ...]:
+    def second_runs(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
         """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
         others = [other for other in map(self.get, self.launches.others(intent)) if other is not None]
 

@@ -36,8 +36,6 @@ from comity.protocol.value_obligations import (
 from comity.protocol.verified import VerifiedRecord, only
 from comity.protocol.ways import APART
 
-DEPTH_MAX: Final = 200
-"""Versions along one path of the lineage that are read. Only a table that is made from itself has more."""
 TRACES_KEPT_MAX: Final = 100_000
 """Versions whose result stays in memory. Records never change, so each is read once."""
 
@@ -231,14 +229,14 @@ class Tracer:
         if len(self._kept) > TRACES_KEPT_MAX:
             self._kept.clear()
 
-    def inputs(self, read: Iterable[HeldVersion], terms: Iterable[Obligation], depth: int = 0) -> list[Input]:
+    def inputs(self, read: Iterable[HeldVersion], terms: Iterable[Obligation]) -> list[Input]:
         """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
         lists = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
         tables = (
             Input(
                 named_here(coalition, version.body.asset),
                 columns_in(version.body.content.columns),
-                self.trace(coalition, version, depth),
+                self.trace(coalition, version),
                 version.body.subjects is not None,
             )
             for coalition, version in read
@@ -246,17 +244,24 @@ class Tracer:
         )
         return list(dict.fromkeys(tables))
 
-    def trace(self, core: Core, version: VerifiedRecord[Actuation], depth: int = 0) -> Trace:
+    def trace(self, core: Core, version: VerifiedRecord[Actuation]) -> Trace:
         """The trace of a version. If records are missing, it is cached only for this request: they may yet arrive."""
-        trace = self._kept.get(version.id) or self._partial.get(version.id)
-        if trace is None:
-            trace = self._compute_trace(core, version, depth)
-            (self._kept if trace.is_whole else self._partial)[version.id] = trace
-        return trace
+        # A table that is made from itself has a lineage that is too deep for recursion.
+        pending = [((core, version), False)]
+        while pending:
+            (coalition, ancestor), has_traced_inputs = pending.pop()
+            if has_traced_inputs:
+                trace = self._compute_trace(coalition, ancestor)
+                (self._kept if trace.is_whole else self._partial)[ancestor.id] = trace
+            elif ancestor.id not in self._kept and ancestor.id not in self._partial:
+                self._partial[ancestor.id] = Trace(is_whole=False)
+                pending.append(((coalition, ancestor), True))
+                pending += [(source, False) for source in read_for(coalition, ancestor)[0]]
+        return self._kept.get(version.id) or self._partial[version.id]
 
-    def _compute_trace(self, core: Core, version: VerifiedRecord[Actuation], depth: int) -> Trace:
+    def _compute_trace(self, core: Core, version: VerifiedRecord[Actuation]) -> Trace:
         """Combine the traces of a version's inputs with the obligations of its own permit."""
-        read, is_whole = read_for(core, version) if depth < DEPTH_MAX else ([], True)
+        read, is_whole = read_for(core, version)
         terms, name = obligations_of(core, version), named_here(core, version.body.asset)
         intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance
         realm = PRODUCTION if version.header.realm in APART else version.header.realm
@@ -266,7 +271,7 @@ class Tracer:
         is_own = version.member == core.identity.member
         lists = lists_applied(core, terms, read) if is_own else set[tuple[str, str]]()
         keys = tuple(key for key in version.body.pseudonym_keys if ":" not in key)
-        inputs, content = self.inputs(read, terms, depth + 1), version.body.content
+        inputs, content = self.inputs(read, terms), version.body.content
         may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS)
         if may_have_older_rows:
             inputs = [_forget_lists(table) for table in inputs]
@@ -288,13 +293,11 @@ class Tracer:
         extracts_met_lists = bool(lists) and {term for term, _ in lists} <= trace.lists
         is_looked_up = has_lists and not extracts_met_lists
         probes_agent_values = trace.by_agent and (keys or is_looked_up)
-        if probes_agent_values or self.chosen_list(read, terms, trace, depth + 1):
+        if probes_agent_values or self.chosen_list(read, terms, trace):
             return replace(trace, probed=name)
         return trace
 
-    def chosen_list(
-        self, read: Iterable[HeldVersion], terms: Sequence[Obligation], table: Trace, depth: int = 0
-    ) -> str:
+    def chosen_list(self, read: Iterable[HeldVersion], terms: Sequence[Obligation], table: Trace) -> str:
         """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
 
         The agent could see which pseudonyms the list removes, and so learn who is behind them.
@@ -305,7 +308,7 @@ class Tracer:
             return ""
         for coalition, version in read:
             is_list = any(asset_id(coalition, name) == version.body.asset for name in names)
-            if is_list and self.trace(coalition, version, depth).by_agent:
+            if is_list and self.trace(coalition, version).by_agent:
                 return named_here(coalition, version.body.asset)
         return ""
 

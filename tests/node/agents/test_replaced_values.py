@@ -322,3 +322,14 @@ def test_pseudonyms_of_another_key_are_refused_beside_real_values() -> None:
         care = made(clinic, "hidden/care", PATIENTS, purpose="care")
         said = refusal(clinic, "hidden/unclear", care, "hidden/care", "patients")
         assert "hidden/care again for the purpose study" in said
+
+
+@pytest.mark.slow
+def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, asking, monkeypatch):
+    make(asking, "SELECT 11 AS id, 11 AS clear", "guesses")
+    rows = made(clinic, "hidden/guesses", {"id": [11], "clear": [11]}, "guesses")
+    made(clinic, "history", rows, "hidden/guesses")
+    for _ in range(201):
+        made(clinic, "history", rows, "history")
+    monkeypatch.setattr("comity.node.intents.work.replacements._KEPT", {})
+    assert "an agent has chosen values" in error(asking, "FROM history")
