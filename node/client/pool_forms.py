@@ -109,6 +109,8 @@ class OwnOffer:
     """The rows that the site's rules leave."""
     persons: int = 0
     """Their distinct persons."""
+    form: OfferForm | None = None
+    """The options with which the table was offered."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,7 +91,7 @@ def own_offer(core: Core, home: Home, offer: Offered, checked: Done) -> OwnOffer
         )
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)
-    return OwnOffer(table, core.name, source, entry, problems, checked.rows_made, checked.persons)
+    return OwnOffer(table, core.name, source, entry, problems, checked.rows_made, checked.persons, form)
 
 
 def question_entries(

@@ -36,7 +36,8 @@ _HEADINGS: Final = {
 }
 _CAUSES: Final = {
     "threshold": "Some figures stay at {}, because too few persons are behind them, or two persons dominate them.",
-    "earlier": "Some figures are ranges or withheld because of an earlier question at {}. Its officer can allow them.",
+    "earlier": "Some figures are ranges or withheld because of an earlier question at {}: the difference would reveal"
+    " a small group. Leave that group out with WHERE, or ask the site's officer.",
     "memory": "Some figures are ranges or withheld because the memory of earlier answers was lost at {}.",
 }
 

@@ -191,6 +191,7 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     if made["service"]:
         out.print("Or let systemd run it from now on:")
         out.print(f"  sudo systemctl enable --now {word(made['service'])}")
+    out.print("For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.")
     out.print(
         "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL."
     )

@@ -64,5 +64,5 @@ def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
     out.print(
         "",
         *figures.notes,
-        "The proof does not cover expressions, HAVING and ORDER BY, or whether a site's data are true.",
+        "The proof does not cover arithmetic on these figures, HAVING and ORDER BY, or whether a site's data are true.",
     )

@@ -18,6 +18,7 @@ from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short
 from comity.node.client.problems import Refused
 from comity.node.messages.commands import for_coalition
+from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -200,7 +201,18 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     ]
     lines += [f"  Only {', '.join(entry.askers)} may ask."] * bool(entry.askers)
     lines += [f"  Questions about {', '.join(entry.lacks)} are declined."] * bool(entry.lacks)
+    if offered.form is not None:
+        lines += _option_lines(offered.form)
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
+
+
+def _option_lines(form: OfferForm) -> list[str]:
+    options = [f"--column {word(f'{name}={own}')}" for name, own in form.columns.items()]
+    for name, values in form.values.items():
+        options += [f"--value {word(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
+    if form.questions_per_day:
+        options.append(f"--per-day {form.questions_per_day}")
+    return [f"  Further options: {' '.join(options)}"] if options else []
 
 
 def _require_accepted(at: Here, risk: str) -> None:

@@ -255,7 +255,7 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
             out,
             ("SITE", "LEAST GROUP", "APPROVAL", "LACKS", "ONLY FOR", "UNTIL"),
             offers,
-            "No site offers it yet.",
+            "No site offers it at present.",
         )
         for offer in offered.offers:
             if offer.loss_accepted:

@@ -203,6 +203,7 @@ def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
     offer(
         north, institute, table, file, "--value", "sex:F=female", "--without", "age", "--column", "days=Tage"
     )
+    assert "--column days=Tage --value sex:F=female" in north.says("offer")
     by_sex = f"SELECT sex, count(*) AS visits FROM {table} GROUP BY 1"
     assert [(row["sex"], row["visits"]) for row in institute.comity("pool", by_sex)["rows"]] == [
         ("female", 20),
