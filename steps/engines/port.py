@@ -87,7 +87,7 @@ class Engine(ABC):
     has_snapshots: ClassVar[bool] = True
     """Whether a transaction sees one state of the tables, whatever others write meanwhile."""
     stages: ClassVar[bool] = True
-    """Whether `replace` needs a temporary table. Otherwise it also takes a query, if it replaces all rows."""
+    """The answer of `needs_staging`, if it is the same for all tables and queries."""
     types: ClassVar[Mapping[str, str]] = {
         "text": "text",
         "whole": "bigint",
@@ -285,6 +285,11 @@ class Engine(ABC):
     def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need nothing
         """Prepare a table for statements that delete or change rows. Raises: UnwritableError: its owner has to."""
 
+    def needs_staging(self, name: Name | None, query: str) -> bool:
+        """Whether a query has to fill a temporary table before it replaces all rows of a table, or makes a new one."""
+        del name, query
+        return self.stages
+
     def create(self, name: Name, query: str) -> None:
         """Make a table of the rows of a query, and its schema if there is none."""
         if len(name) > 1:
@@ -292,7 +297,7 @@ class Engine(ABC):
         self.run(f"create table {self.named(name)} as {query}")
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
-        """Replace the rows of a table that meet a condition, or all if it is empty, by those of a temporary table."""
+        """Replace the rows of a table that meet a condition, or all if it is empty, by some other rows."""
         table, listed = self.named(name), ", ".join(map(self.quote, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({listed}) select {listed} from {staged}")

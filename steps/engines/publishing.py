@@ -199,7 +199,9 @@ def _staged(target: Target, name: Name | None, part: Narrowed, *, is_checked: bo
         )
         query = f"select {', '.join(listed)} from ({query}) comity_rows"
         is_checked |= any(source in part.withheld for source in sources)
-    return engine.temporary(query) if is_checked or engine.stages else f"({query})"
+    if part.is_staged:
+        return f"({query})"
+    return engine.temporary(query) if is_checked or engine.needs_staging(name, query) else f"({query})"
 
 
 def _within_partitions(

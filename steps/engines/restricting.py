@@ -14,7 +14,7 @@ from typing import Final
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
-from comity.steps.engines.port import Computed, Engine
+from comity.steps.engines.port import Computed, Engine, new_name
 from comity.steps.permits.names import (
     allowed_names,
     any_case,
@@ -41,6 +41,7 @@ from comity.steps.tables.formats import unwritable
 
 PASSES: Final = 8
 """Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
+_PSEUDONYM_CHARS: Final = 34
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +51,7 @@ class Narrowed:
     Attributes:
         names: all columns of the query.
         before: the number of rows that the query had; None if the permit leaves out no rows.
+        is_staged: whether `rows` is a temporary table, which needs no further copy before a check.
     """
 
     engine: Engine
@@ -58,6 +60,7 @@ class Narrowed:
     withheld: Collection[str]
     before: int | None
     casts: Mapping[str, str]
+    is_staged: bool
 
     def rows_removed(self, kept: str) -> int:
         """The number of the query's rows that the permitted rows lack."""
@@ -95,17 +98,27 @@ def narrowed(
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
     is_joined = engine.joins and any(change.code != FIXED for change in changes)
-    if not lasts and any((groups, conditions, pseudonyms, is_joined)):
-        # The rows are read several times, and a query may give other rows each time.
+    is_read_again = any((groups, conditions, is_joined))
+    is_staged = bool(pseudonyms) and not is_read_again
+    originals = {change: new_name() if is_staged else change.column for change in pseudonyms}
+    if not lasts and any((is_read_again, is_staged)):
+        # A query may give other rows each time, so it runs once.
         read = needed.union((each.column for each in changes), person_columns(groups))
         columns = {name: _column(engine, name) for name in names}
         columns |= {name: _without_value(columns[name]) for name in names if name not in read}
-        rows = engine.temporary(_select(engine, columns, rows))
+        if is_staged:
+            # One table takes the new values, and those originals that `_require_real_values` looks at.
+            columns |= {name: _if_pseudonym(engine, change.column) for change, name in originals.items()}
+            types = types | dict.fromkeys(originals.values(), engine.types["text"])
+        query = _select(engine, columns, rows)
+        rows = f"({query})" if is_staged else engine.temporary(query)
     before = engine.count(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).of(permitted.asset)
-    if pseudonyms:
-        _require_real_values(engine, rows, replaces, pseudonyms, values)
     given, rows = rows, _changed(engine, rows, types, changes, values, groups)
+    if is_staged:
+        given = rows = engine.temporary(f"select * from {rows} comity_rows")
+    if pseudonyms:
+        _require_real_values(engine, given, replaces, originals, values)
     if groups:
         rows = engine.temporary(f"select * from {rows} comity_rows") if rows != given else rows
         rows = without_small_groups(engine, rows, engine.columns(rows), groups, lasts=lasts)
@@ -115,7 +128,7 @@ def narrowed(
         for name, kind in labelled.items()
         if name not in replaced and (permitted.obligations or name in withheld)
     }
-    return Narrowed(engine, rows, names, withheld, before, casts)
+    return Narrowed(engine, rows, names, withheld, before, casts, is_staged)
 
 
 def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
@@ -128,23 +141,26 @@ def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: Permit
 
 
 def _require_real_values(
-    engine: Engine, rows: str, table: str, pseudonyms: Sequence[Change], values: PermitValues
+    engine: Engine, rows: str, table: str, originals: Mapping[Change, str], values: PermitValues
 ) -> None:
-    """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function."""
+    """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function.
+
+    Args:
+        originals: for each obligation, the column of the rows that has the values from before it.
+    """
     from comity.steps.permits.replacing import stays
 
     def pseudonyms_in(source: str, column: str) -> str:
-        text = f"lower({engine.cast(_column(engine, column), 'text')})"
-        is_pseudonym = f"length({text}) > 0 and {engine.is_pseudonym(text)}"
-        return f"(select {text} as pseudonym from {source} comity_rows where {is_pseudonym})"
+        text = _if_pseudonym(engine, column)
+        return f"(select {text} as pseudonym from {source} comity_rows where {text} is not null)"
 
-    for change in pseudonyms:
-        new = pseudonyms_in(rows, change.column)
+    for change, original in originals.items():
+        new = pseudonyms_in(rows, original)
         if not engine.has_rows(new):
             continue
         if stays(change, values):
             continue
-        stored = [name for other in pseudonyms for name in named(engine.columns(table), other.column)]
+        stored = [name for other in originals for name in named(engine.columns(table), other.column)]
         if any(engine.has_rows(f"({new} intersect {pseudonyms_in(table, name)})") for name in stored):
             raise unwritable(
                 NOT_ENFORCEABLE,
@@ -152,6 +168,13 @@ def _require_real_values(
                 " would join nothing. Select all rows from the inputs, or add rows by partitions",
                 column=change.column,
             )
+
+
+def _if_pseudonym(engine: Engine, name: str) -> str:
+    """A column's value in lower case if that has the form of a pseudonym, and otherwise a missing value."""
+    text = engine.cast(_column(engine, name), "text")
+    lower = f"lower({text})"
+    return f"case when length({text}) = {_PSEUDONYM_CHARS} and {engine.is_pseudonym(lower)} then {lower} end"
 
 
 def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:

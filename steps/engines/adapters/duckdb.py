@@ -283,7 +283,7 @@ class DuckDB(Engine):
         if staged[0] == "(" and "rowid" not in names and self.run(plain):
             (end,) = self.numbers(table, ["max(rowid) + 1"])
             self.run(f"insert into {table} by name select * from {staged} comity_rows")
-            self.run(f"delete from {table} where rowid < {end}")
+            self.run(f"delete from {table} where rowid < {end} and ({where or 'true'})")
             return
         staged = self.temporary(f"select * from {staged} comity_rows") if staged[0] == "(" else staged
         super().replace(name, columns, staged, where)

@@ -393,6 +393,36 @@ class PostgreSQL(Engine):
         if self.found(name) is not None:
             self.run(f"lock table {self.named(name)} in share row exclusive mode")
 
+    def needs_staging(self, name: Name | None, query: str) -> bool:
+        if name is None:
+            return True
+        # The checks of nested fields, and of types that round, read the rows.
+        if "nested" in map(self.kind, self.columns(f"({query})").values()):
+            return True
+        table, empty = self.literal(self.named(name)), self.temporary(f"{query} limit 0")
+        if self.run(_OTHER_TYPES.format(table=table, staged=self.literal(empty))):
+            return True
+        # The trigger of a foreign key locks rows, which a read-only transaction must not.
+        if self.run(
+            f"select 1 from pg_class where oid = {table}::regclass and (relhastriggers or relkind <> 'r')"
+        ):
+            return True
+        # A volatile function would see the table half written. It keeps the planner from inlining a query.
+        return empty in str(self.run(f"explain with {empty} as ({query}) table {empty}"))
+
+    def _replace_directly(self, table: str, columns: str, rows: str) -> None:
+        """Delete and insert in one statement, whose query reads the old rows.
+
+        The server computes an offset before the first row. This one awaits the deletion, and then forbids writes.
+        """
+        self.allow_deletes(table)
+        self._execute(
+            f"savepoint {(name := new_name())}; with {name} as (delete from {table} returning 1)"
+            f" insert into {table} ({columns}) overriding system value select {columns} from {rows} comity_rows"
+            f" offset (select 0 * count(*) * length(set_config('transaction_read_only', 'on', true)) from {name});"
+            f" release {name}"
+        )
+
     def create(self, name: Name, query: str) -> None:
         # `create schema if not exists` needs the right to create one, even if it exists.
         if len(name) > 1 and not self.run(
@@ -411,6 +441,9 @@ class PostgreSQL(Engine):
             self.run(statement)
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        if staged[0] == "(":
+            self._replace_directly(self.named(name), ", ".join(map(self.quote, columns)), staged)
+            return
         table, types, values = (
             self.named(name),
             self.columns(staged),

@@ -36,6 +36,13 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 LEASE_SECONDS = 30.0
 """A staging table whose writer gives no sign for so long is a leftover. A writer gives six signs in that time."""
+TASK_ROWS = 250_000
+"""Row hashes that a task keeps in memory, in about 60 MB."""
+_GROUPS: Final = 16**3
+_TASKS_MIN: Final = 48
+"""Each task then has under 128 groups. With more, Spark sorts all its rows before it collects them."""
+_TASKS_WORTH: Final = 8
+"""With rows for fewer tasks, that sort costs less than the start of `_TASKS_MIN` tasks."""
 _FILES: Final = ("parquet", "orc", "avro", "json", "csv")
 _LAKES: Final = ("delta", "iceberg")
 """These formats replace rows in one commit of their own."""
@@ -218,8 +225,9 @@ class Spark(Engine):
         return Computed(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
 
     def is_pseudonym(self, text: str) -> str:
-        # In Java, `$` also matches before a last line break.
-        return f"cast({text} as string) rlike {self.literal(PSEUDONYM_FORM.replace('$', chr(92) + 'z'))}"
+        # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
+        form = PSEUDONYM_FORM.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
+        return f"cast({text} as string) rlike {self.literal(form)}"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         texts, cells = list[str](), list[str]()
@@ -233,12 +241,21 @@ class Spark(Engine):
             cells.append(f"coalesce({cell}, '-')")
         named, joined = ", ".join(texts), ", ',', ".join(cells)
         hashes = f"select sha2(concat({joined}), 256) as h from (select {named} from {rows} comity_rows)"
-        spread = f"select left(h, 3) as g, h from ({hashes}) distribute by g"
+        spread = f"select /*+ repartition({self._tasks(rows)}g) */ left(h, 3) as g, h from ({hashes})"
         found = self.run(
-            "select sha2(concat_ws('', sort_array(collect_list(concat(h, n, ',')))), 256), sum(n)"
-            f" from (select g, h, count(*) as n from ({spread}) group by g, h) group by g"
+            "select sha2(concat_ws('', sort_array(collect_list(entry))), 256), sum(n) from"
+            f" (select g, concat(h, count(*), ',') as entry, count(*) as n from ({spread}) group by h, g) group by g"
         )
         return [(digest, int(count)) for digest, count in found]
+
+    def _tasks(self, rows: str) -> str:
+        """The number of tasks for the groups of a digest, with a comma. It is empty if Spark may choose."""
+        ((plan,),) = self.run(f"explain cost select * from {rows} comity_rows")
+        # A count is worth no job if the size is small, or unknown.
+        if not re.search(r"sizeInBytes=[\d.]+ [MGT]iB", plan):
+            return ""
+        needed = self.count(rows) // TASK_ROWS
+        return f"{min(max(needed, _TASKS_MIN), _GROUPS)}, " if needed >= _TASKS_WORTH else ""
 
     def loaded(self, rows: str) -> object:
         return self.frame(rows).toPandas()

@@ -207,6 +207,7 @@ def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
     for sql in (
         f"select * from {{s}}.seen union all {PEOPLE}",
         "with a as (select * from {s}.export) select * from a",
+        "select id, upper(email) as email from {s}.export",
     ):
         with pytest.raises(UnwritableError, match="pseudonyms of its own table"):
             published(warehouse, "export", sql, permit)

@@ -194,6 +194,34 @@ def test_a_function_neither_writes_nor_shows_a_value(warehouse):
     assert warehouse.rows("other") == [(7,)]
 
 
+def test_rows_that_go_straight_into_their_table_are_computed_read_only(warehouse):
+    warehouse.run(
+        "alter table {s}.t add primary key (id); create table {s}.other as select 7 as id",
+        "create function {s}.writes() returns int language sql as 'delete from {s}.other returning id'",
+        "create function {s}.f(int) returns int stable language plpgsql as 'begin return {s}.writes(); end'",
+        "create function {s}.statement() returns text stable language plpgsql as 'begin return current_query(); end'",
+    )
+    with pytest.raises(EngineFailedError, match="cannot execute DELETE"):
+        written(warehouse, "select {s}.f(id) as id, email from {s}.t")
+    written(warehouse, "select id, {s}.statement() as email from {s}.t")
+    ((number, statement),) = warehouse.rows("t")
+    assert (number, "temporary" in statement, warehouse.rows("other")) == (1, False, [(7,)])
+
+
+def test_a_volatile_function_reads_the_old_rows(warehouse):
+    warehouse.run("create function {s}.f() returns text language sql as 'select max(email) from {s}.t'")
+    written(warehouse, "select 1 as id, {s}.f() as email")
+    assert warehouse.rows("t") == OLD
+
+
+def test_a_table_may_point_at_another_table(warehouse):
+    warehouse.run(
+        "create table {s}.ids (id int primary key); insert into {s}.ids values (1), (2)",
+        "alter table {s}.t add foreign key (id) references {s}.ids",
+    )
+    assert written(warehouse, NEW).contents[""].rows == 1
+
+
 def test_the_server_counts_the_statements_too(warehouse, address):
     old_style = with_settings(warehouse, address, "-c standard_conforming_strings=off")
     sql = "select '\\'') a; delete from {s}.t; commit; select * from (select 1 --'"

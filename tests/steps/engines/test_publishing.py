@@ -131,6 +131,13 @@ def test_partitions_replace_their_own_rows(warehouse):
     assert "tells partitions apart" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
 
 
+def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
+    for number, ward in enumerate("aba"):
+        sql = f"select {number} as n, '{ward}' as ward, 'ada' as email"
+        written(warehouse, sql, pseudonyms("email"), name="wards", parts={ward: {"ward": ward}})
+    assert [row[:2] for row in warehouse.rows("wards")] == [(1, "b"), (2, "a")]
+
+
 @pytest.mark.parametrize(("kind", "zone"), [("timestamp", ""), ("timestamptz", " America/New_York")])
 def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zone):
     def write(day, *times):

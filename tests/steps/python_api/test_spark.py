@@ -1,5 +1,7 @@
 """Frames and queries of Spark in `comity.step`, with executor processes and a real node."""
 
+import hashlib
+import itertools
 import threading
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -156,6 +158,22 @@ def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
     session.conf.set("spark.sql.ansi.enabled", "false")
     assert first == hashes("'a, b'") != hashes("'a', 'b'")
     assert first[0][0] != hashes("'a, b'", 4)[0][0]
+
+
+def test_a_large_table_is_hashed_in_more_tasks_to_the_specified_digest(warehouse, monkeypatch):
+    monkeypatch.setattr(adapter, "TASK_ROWS", 25)
+    monkeypatch.setattr(adapter, "_TASKS_MIN", 1)
+    # Spark estimates the size without the filter.
+    engine, rows = (
+        adapter.Spark(warehouse.connection()),
+        "(select id % 100 n from range(400000) where id < 200)",
+    )
+    hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
+    groups = [list(group) for _, group in itertools.groupby(hashes, lambda entry: entry[:3])]
+    assert engine._tasks(rows) == "8, "
+    assert sorted(engine.group_hashes(rows, {"n": "bigint"})) == sorted(
+        (hashlib.sha256("".join(group).encode()).hexdigest(), 2 * len(group)) for group in groups
+    )
 
 
 def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
