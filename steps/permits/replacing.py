@@ -50,7 +50,7 @@ _CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
 """ASCII without spaces that cannot be a float: it has neither `.` nor `+`, or a character that no float has."""
 _UNMARKED: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
-_TOGETHER: Final = 8_192
+_HASH_BATCH: Final = 8_192
 """Texts that are hashed at a time. So many stay in the cache of the processor."""
 _BLOCK: Final = 64
 """Bytes of a block of SHA-256."""
@@ -67,24 +67,27 @@ class Changing:
     def __init__(
         self, permitted: PermittedOutput, names: Sequence[str], groups: Sequence[Obliged] = ()
     ) -> None:
-        self._groups, grouped = groups, (name for group in groups for name in group.grouping)
+        self._groups = groups
+        grouped = (name for group in groups for name in group.grouping)
         self.changes = changes_for(names, permitted, {*permitted.allowed(names), *grouped})
-        self.conditions = [each for each in self.changes if each.code in CONDITIONS]
+        self.conditions = [change for change in self.changes if change.code in CONDITIONS]
         self._values = (permitted.values or PermitValues()).of(permitted.asset)
-        self._tests = {each: row_test(each, self._values) for each in self.conditions}
-        self._taken = Counter[tuple[str, str]]()
+        self._tests = {change: row_test(change, self._values) for change in self.conditions}
+        self._left_out = Counter[tuple[str, str]]()
 
     @property
     def withheld(self) -> list[WithheldForm]:
-        return [WithheldForm(code, column, rows, []) for (code, column), rows in self._taken.items() if rows]
+        return [
+            WithheldForm(code, column, rows, []) for (code, column), rows in self._left_out.items() if rows
+        ]
 
     @shows_no_value
     def __call__(self, table: Table) -> Table:
-        """The batch without the rows that conditions leave out, and with the columns that it has replaced."""
-        for change, stays in self._tests.items():
-            before = table.num_rows
-            table = table.filter(_by_distinct(table.column(change.column), change, stays))
-            self._taken[change.code, change.column] += before - table.num_rows
+        """Filter the rows of a batch, then replace its values. Conditions must see the original values."""
+        for change, keeps_row in self._tests.items():
+            rows_before = table.num_rows
+            table = table.filter(_by_distinct(table.column(change.column), change, keeps_row))
+            self._left_out[change.code, change.column] += rows_before - table.num_rows
         table = with_persons(table, self._groups)
         for change in self.changes:
             if change.code not in CONDITIONS and change.column in table.column_names:
@@ -96,11 +99,11 @@ class Changing:
 @shows_no_value
 def with_persons(table: Table, obligations: Iterable[Obliged]) -> Table:
     """The table with a further column for each of `person_columns`. Its equal values are one person."""
-    for name, counted in person_columns(obligations).items():
+    for name, person_column in person_columns(obligations).items():
         ids = decoded(table.column(name))
         if not pa.types.is_integer(ids.type):
             ids = _by_distinct(ids, Change(MIN_GROUP_ROWS, name), partial(persons, column=name))
-        table = table.append_column(counted, ids)
+        table = table.append_column(person_column, ids)
     return table
 
 
@@ -116,16 +119,16 @@ def persons(distinct: Any, column: str) -> Any:
 
 def _with_column(table: Table, name: str, column: Any) -> Table:
     """The table with other values in a column. If their type is another, pandas must not bring back the old one."""
-    described = table.schema.pandas_metadata
-    if described is not None and column.type != table.column(name).type:
-        columns = [each for each in described.get("columns", ()) if each.get("field_name") != name]
-        pandas = json.dumps({**described, "columns": columns})
+    metadata = table.schema.pandas_metadata
+    if metadata is not None and column.type != table.column(name).type:
+        columns = [field for field in metadata.get("columns", ()) if field.get("field_name") != name]
+        pandas = json.dumps({**metadata, "columns": columns})
         table = table.replace_schema_metadata({**table.schema.metadata, b"pandas": pandas})
     return table.set_column(table.column_names.index(name), name, column)
 
 
 def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) -> Any:
-    """The result of a function of distinct values, for each row."""
+    """Call `function` once with the distinct values of a column, null included. Return its result for each row."""
     column = decoded(column)
     if pa.types.is_null(column.type) or pa.types.is_string_view(column.type):
         column = column.cast(pa.string())
@@ -171,14 +174,16 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     Raises:
         UnwritableError: `obligation_column_invalid`, or `obligation_unmet` without the key.
     """
-    is_cut = any((each.code, each.column) == (COARSER, any_case(change.column)) for each in values.replaced())
-    if is_cut and change.how == "first" and pa.types.is_integer(distinct.type):
+    was_coarsened = any(
+        (earlier.code, earlier.column) == (COARSER, any_case(change.column)) for earlier in values.replaced()
+    )
+    if was_coarsened and change.how == "first" and pa.types.is_integer(distinct.type):
         # A file without types gives the beginnings of texts back as numbers.
         distinct = distinct.cast(pa.string())
     kind = distinct.type
     require_fit(kind, change)
     if change.code == PSEUDONYM:
-        parts = (distinct.slice(first, _TOGETHER) for first in range(0, len(distinct) or 1, _TOGETHER))
+        parts = (distinct.slice(first, _HASH_BATCH) for first in range(0, len(distinct) or 1, _HASH_BATCH))
         return pa.concat_arrays(
             [_with_pseudonyms(_canonical(part, change), change, values) for part in parts]
         )
@@ -187,9 +192,9 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     if change.how == "to":
         periods = [_period(value, change) for value in distinct.to_pylist()]
         return pa.array(periods, pa.int64() if change.amount == "year" else pa.string())
-    found = [_rounded(value, change) for value in distinct.to_pylist()]
+    rounded = [_rounded(value, change) for value in distinct.to_pylist()]
     try:
-        return pa.array(found, kind)
+        return pa.array(rounded, kind)
     except (pa.ArrowException, OverflowError):
         raise unfit(change, f"a rounded value does not fit into its type {kind}") from None
 
@@ -197,51 +202,65 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
 def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
     """The pseudonym of each text. A text that is a pseudonym of the same key stays as it is."""
     kept = None
-    if values.earlier and pc.any(hidden := _are_pseudonyms(texts)).as_py() and stays(change, values):
-        kept = pc.if_else(hidden, pa.array(texts, pa.binary()).cast(pa.string()), None)
-        texts = [None if is_kept else text for text, is_kept in zip(texts, hidden.to_pylist(), strict=True)]
+    if values.earlier:
+        is_hashed = _are_pseudonyms(texts)
+        if pc.any(is_hashed).as_py() and stays(change, values):
+            kept = pc.if_else(is_hashed, pa.array(texts, pa.binary()).cast(pa.string()), None)
+            texts = _blanked(texts, is_hashed)
     key = values.keys.get(str(change.amount))
     if any(texts):
-        _require_not_chosen(change, values)
+        _require_not_chosen_by_agent(change, values)
         if key is None:
             raise unwritable("obligation_unmet", "the node has given no key for the pseudonyms")
     new = _pseudonyms(texts, key or b"")
     return new if kept is None else pc.coalesce(kept, new)
 
 
+def _blanked(texts: Sequence[bytes | None], mask: Any) -> list[bytes | None]:
+    """The texts, with `None` at each position at which the mask is true."""
+    return [None if is_masked else text for text, is_masked in zip(texts, mask.to_pylist(), strict=True)]
+
+
 def stays(change: Change, values: PermitValues) -> bool:
-    """Whether the pseudonyms that a column has already meet an obligation. Otherwise they are replaced like any value.
+    """Whether the existing pseudonyms of a column meet an obligation. Otherwise they are replaced like any value.
+
+    They stay if the records show only the key that the obligation asks for. If the records show no pseudonyms, they
+    stay only if an agent has chosen the values.
 
     Raises:
         UnwritableError: `pseudonyms_differ`: the result would join nothing, and a table has to be made again.
     """
-    before = pseudonyms_in(values.replaced(), change.column)
-    others = [each for each in before if not (each.stays and each.kind == change.amount)]
-    if not others:
+    pseudonyms = pseudonyms_in(values.replaced(), change.column)
+    of_other_keys = [
+        earlier for earlier in pseudonyms if not (earlier.stays and earlier.kind == change.amount)
+    ]
+    if not of_other_keys:
         # An agent knows the values that it has written.
-        return bool(before or values.by_agent())
-    for each in others:
-        is_rule = each.stays and change.amount == SHARED
-        is_unclear = len(others) < len(before) or each.column != any_case(change.column)
-        if values.by_agent() or (each.is_own and (each.is_stale or is_rule or is_unclear)):
-            how = (
-                each.cure
-                or f"give the rule for {each.asset} `key={change.amount}`, and materialize {each.remade()} again"
+        return bool(pseudonyms or values.by_agent())
+    for earlier in of_other_keys:
+        needs_shared_key = earlier.stays and change.amount == SHARED
+        is_unclear = len(of_other_keys) < len(pseudonyms) or earlier.column != any_case(change.column)
+        should_be_remade = earlier.is_stale or needs_shared_key or is_unclear
+        if values.by_agent() or (earlier.is_own and should_be_remade):
+            advice = (
+                earlier.cure
+                or f"give the rule for {earlier.asset} `key={change.amount}`, and materialize {earlier.remade()} again"
             )
-            said = (
+            message = (
                 f"the permit asks for pseudonyms in the column {change.column!r}, which has pseudonyms of another key"
-                f" from {each.via}. Pseudonyms of these would join nothing: {how}"
+                f" from {earlier.via}. Pseudonyms of these would join nothing: {advice}"
             )
-            raise unwritable(KEYS_DIFFER, said, column=change.column)
+            raise unwritable(KEYS_DIFFER, message, column=change.column)
     return False
 
 
-def _require_not_chosen(change: Change, values: PermitValues) -> None:
+def _require_not_chosen_by_agent(change: Change, values: PermitValues) -> None:
     if asset := values.by_agent():
         raise chosen_by_agent(change, f"an agent has chosen its values, in {asset}")
 
 
 def chosen_by_agent(change: Change, why: str) -> UnwritableError:
+    """The error for values that an agent has chosen. The agent could match the result to the values it knows."""
     shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is in the list"
     return unfit(change, f"{why}. The result could show {shown}")
 
@@ -256,7 +275,8 @@ def is_pseudonym(text: bytes) -> bool:
 
 def has_pseudonyms(column: Any) -> bool:
     """Whether a column has a text in the form of a pseudonym."""
-    if not _is_text((column := decoded(column)).type):
+    column = decoded(column)
+    if not _is_text(column.type):
         return False
     return bool(
         pc.any(pc.match_substring_regex(column.cast(pa.large_string()), f"^{_PSEUDONYM.pattern}$")).as_py()
@@ -270,14 +290,14 @@ def texts_in(column: Any, change: Change) -> set[bytes]:
     Raises:
         UnwritableError: `obligation_column_invalid`.
     """
-    found: set[bytes] = set()
+    texts: set[bytes] = set()
 
-    def noted(distinct: Any) -> Any:
-        found.update(filter(None, _canonical(distinct, change)))
+    def collect(distinct: Any) -> Any:
+        texts.update(filter(None, _canonical(distinct, change)))
         return pa.nulls(len(distinct))
 
-    _by_distinct(column, change, noted)
-    return found
+    _by_distinct(column, change, collect)
+    return texts
 
 
 def require_fit(kind: Any, change: Change) -> None:
@@ -293,9 +313,11 @@ def require_fit(kind: Any, change: Change) -> None:
         "to": is_day or (change.amount == "year" and _is_number(kind)),
         "step": _is_number(kind),
     }
-    if not (_is_text(kind) or pa.types.is_null(kind) or fits.get(change.how)):
-        hint = ", and a number has lost its leading zeros: make it a string" if change.how == "first" else ""
-        raise unfit(change, f"its type is {kind}{hint if _is_number(kind) else ''}")
+    if _is_text(kind) or pa.types.is_null(kind) or fits.get(change.how):
+        return
+    has_lost_zeros = change.how == "first" and _is_number(kind)
+    hint = ", and a number has lost its leading zeros: make it a string" if has_lost_zeros else ""
+    raise unfit(change, f"its type is {kind}{hint}")
 
 
 def _is_text(kind: Any) -> bool:
@@ -307,7 +329,7 @@ def _is_number(kind: Any) -> bool:
 
 
 def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
-    """The text of each value, as an index of subjects has it. A missing value has none, or the empty text."""
+    """The text of each value, as an index of subjects has it. A missing value gives `None` or the empty text."""
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
     if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, _CANONICAL)).as_py():
@@ -318,6 +340,7 @@ def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
 
 
 def _text_of(value: object, change: Change) -> str:
+    """The canonical text of a value. Midnight without a zone counts as a date, because pandas keeps dates so."""
     if isinstance(value, datetime):
         value = value.date() if value.tzinfo is None and value.time() == time() else value
     text = value.isoformat() if type(value) is date else subject_text(value)
@@ -328,16 +351,16 @@ def _text_of(value: object, change: Change) -> str:
 
 def _hashes(texts: Iterable[bytes | None], key: bytes, size: int) -> bytes:
     """The beginning of the HMAC-SHA256 of each text. The two blocks of the key are hashed once, for all texts."""
-    inner, outer = (
-        hashlib.sha256(bytes(each ^ pad for each in key.ljust(_BLOCK, b"\0"))).copy for pad in (0x36, 0x5C)
+    new_inner, new_outer = (
+        hashlib.sha256(bytes(byte ^ pad for byte in key.ljust(_BLOCK, b"\0"))).copy for pad in (0x36, 0x5C)
     )
-    found: list[bytes] = []
+    digests: list[bytes] = []
     for text in texts:
-        first, second = inner(), outer()
-        first.update(text or b"")
-        second.update(first.digest())
-        found.append(second.digest())
-    return np.frombuffer(b"".join(found), "uint8").reshape(-1, 32)[:, :size].tobytes()
+        inner, outer = new_inner(), new_outer()
+        inner.update(text or b"")
+        outer.update(inner.digest())
+        digests.append(outer.digest())
+    return np.frombuffer(b"".join(digests), "uint8").reshape(-1, 32)[:, :size].tobytes()
 
 
 def _pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
@@ -345,8 +368,8 @@ def _pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
     hashed = pa.Array.from_buffers(pa.binary(2 * PSEUDONYM_BYTES), len(texts), [None, digits]).cast(
         pa.string()
     )
-    is_there = pa.array(list(map(bool, texts)), pa.bool_())
-    return pc.if_else(is_there, pc.binary_join_element_wise("p_", hashed, ""), None)
+    has_value = pa.array(list(map(bool, texts)), pa.bool_())
+    return pc.if_else(has_value, pc.binary_join_element_wise("p_", hashed, ""), None)
 
 
 def _period(value: object, change: Change) -> int | str | None:
@@ -362,110 +385,134 @@ def _period(value: object, change: Change) -> int | str | None:
         return None
     if change.amount == "year" and text is not None and text.isdecimal() and int(text) in _YEARS:
         return int(text)
-    found = _DATE.fullmatch(text or "")
-    if found is None or found[2] is None:
+    match = _DATE.fullmatch(text or "")
+    if match is None or match[2] is None:
         raise unfit(change, "it has a value that is not a date like 1984-03-12")
-    return int(found[1]) if change.amount == "year" else f"{found[1]}-{found[2]}"
+    return int(match[1]) if change.amount == "year" else f"{match[1]}-{match[2]}"
 
 
 def _rounded(value: Any, change: Change) -> object:
     """A number, rounded down to a multiple of the step. A text stays a text."""
     step = int(change.amount)
     if not isinstance(value, str):
-        return (
-            type(value)(math.floor(value) // step * step)
-            if value is not None and math.isfinite(value)
-            else value
-        )
+        if value is None or not math.isfinite(value):
+            return value
+        return type(value)(math.floor(value) // step * step)
+    if not value.strip():
+        return None
     try:
-        number = Decimal(value) if value.strip() else None
+        number = Decimal(value)
     except InvalidOperation:
         number = Decimal("NaN")
-    if number is not None and not (number.is_finite() and math.isfinite(number)):
+    if not (number.is_finite() and math.isfinite(number)):
         raise unfit(change, "it has a value that is not a number")
-    return None if number is None else str(math.floor(number) // step * step)
+    return str(math.floor(number) // step * step)
 
 
 def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
     """A function that says for each value of an array whether a row with it stays.
 
+    Under a list, a row with a missing or empty id never stays. A list that excludes rows also matches the plain
+    spelling of an id. Pseudonyms stay without a look-up if the list was applied to their real values.
+
     Raises:
-        UnwritableError: `obligation_unmet` without the list.
+        UnwritableError: `obligation_unmet` without the list, or `obligation_column_invalid` if the values were masked
+            or coarsened, so that the list cannot match them.
     """
     if change.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_unmarked, distinct.to_pylist())), pa.bool_())
-    given = values.lists.get(str(change.amount))
-    if given is None:
+    value_list = values.lists.get(str(change.amount))
+    if value_list is None:
         raise unwritable("obligation_unmet", f"the node has not given the list {change.amount}")
 
-    is_only, name = change.code == ONLY_LISTED, any_case(change.column)
-    coarse = (each for each in values.replaced() if each.code != PSEUDONYM and each.column == name)
-    for each in coarse if given.hashes else ():
-        if is_only or list_term(change.code, change.amount) not in each.lists:
-            raise unfit(change, f"{each.asset} has replaced its values by {each.code}: {_apply_first(each)}")
-    entries = _entries(given.hashes if is_only else given.hashes + given.spellings)
+    keeps_listed = change.code == ONLY_LISTED
+    _require_comparable(change, value_list, values)
+    entries = _hash_array(value_list.hashes if keeps_listed else value_list.hashes + value_list.spellings)
 
     def is_listed(texts: Sequence[bytes | None]) -> Any:
-        return pc.is_in(_entries(_hashes(texts, given.key, LISTED_BYTES)), value_set=entries)
+        return pc.is_in(_hash_array(_hashes(texts, value_list.key, LISTED_BYTES)), value_set=entries)
 
-    def test(distinct: Any) -> Any:
+    def keeps_row(distinct: Any) -> Any:
         texts = _canonical(distinct, change)
-        hidden = _are_pseudonyms(texts)
-        if pc.any(hidden).as_py() and _was_applied(change, given, values):
-            texts = [None if is_met else text for text, is_met in zip(texts, hidden.to_pylist(), strict=True)]
-        elif given.has_pseudonyms and any(texts) and not pc.any(hidden).as_py():
+        is_hashed = _are_pseudonyms(texts)
+        column_has_pseudonyms = pc.any(is_hashed).as_py()
+        if column_has_pseudonyms and _was_list_applied(change, value_list, values):
+            already_met = is_hashed
+            texts = _blanked(texts, already_met)
+        elif value_list.has_pseudonyms and any(texts) and not column_has_pseudonyms:
             raise unfit(
                 change, "the list holds pseudonyms, and the column does not: make the list of real values"
             )
         else:
-            hidden = pa.repeat(value=False, size=len(texts))
+            already_met = pa.repeat(value=False, size=len(texts))
         if any(texts):
-            _require_not_chosen(change, values)
+            _require_not_chosen_by_agent(change, values)
         listed = is_listed(texts)
-        if not is_only and not pa.types.is_integer(distinct.type):
+        if not keeps_listed and not pa.types.is_integer(distinct.type):
             plain = [text and plain_spelling(text.decode()).encode() for text in texts]
-            listed, texts = (listed if plain == texts else pc.or_(listed, is_listed(plain))), plain
-        is_there = pa.array(list(map(bool, texts)), pa.bool_())
-        return pc.or_(hidden, pc.and_(is_there, listed if is_only else pc.invert(listed)))
+            if plain != texts:
+                listed = pc.or_(listed, is_listed(plain))
+            texts = plain
+        has_value = pa.array(list(map(bool, texts)), pa.bool_())
+        is_allowed = listed if keeps_listed else pc.invert(listed)
+        return pc.or_(already_met, pc.and_(has_value, is_allowed))
 
-    return test
+    return keeps_row
 
 
-def _was_applied(change: Change, given: ListedValues, values: PermitValues) -> bool:
-    """Whether the pseudonyms of a column have met this version of a list. Otherwise they are looked up in it.
+def _require_comparable(change: Change, value_list: ListedValues, values: PermitValues) -> None:
+    """Refuse a masked or coarsened column, unless the list is empty or has excluded its rows beforehand."""
+    name = any_case(change.column)
+    replacements = values.replaced()
+    if not value_list.hashes:
+        return
+    for earlier in replacements:
+        if earlier.code == PSEUDONYM or earlier.column != name:
+            continue
+        was_excluded = change.code != ONLY_LISTED and list_term(change.code, change.amount) in earlier.lists
+        if not was_excluded:
+            advice = _advice_to_apply_first(earlier)
+            raise unfit(change, f"{earlier.asset} has replaced its values by {earlier.code}: {advice}")
+
+
+def _was_list_applied(change: Change, value_list: ListedValues, values: PermitValues) -> bool:
+    """Whether this version of a list was applied before a column got its pseudonyms. If not, they are looked up.
 
     Raises:
-        UnwritableError: they have not, and the list has real values, or pseudonyms of another key.
+        UnwritableError: it was not applied, and the list has real values, or pseudonyms of another key.
     """
-    term, before = list_term(change.code, change.amount), pseudonyms_in(values.replaced(), change.column)
-    lacking = [each for each in before if term not in each.lists]
-    if before and not lacking:
+    term = list_term(change.code, change.amount)
+    pseudonyms = pseudonyms_in(values.replaced(), change.column)
+    lacking = [earlier for earlier in pseudonyms if term not in earlier.lists]
+    if pseudonyms and not lacking:
         return True
-    if given.hashes and not given.has_pseudonyms:
-        how = _apply_first(lacking[0]) if lacking else "apply the list before the pseudonym"
-        raise unfit(change, f"it holds pseudonyms, and the list does not: {how}")
-    for each in before if given.pseudonyms else ():
-        if not any(map(each.joins, given.pseudonyms)):
-            said = (
+    if value_list.hashes and not value_list.has_pseudonyms:
+        advice = _advice_to_apply_first(lacking[0]) if lacking else "apply the list before the pseudonym"
+        raise unfit(change, f"it holds pseudonyms, and the list does not: {advice}")
+    if not value_list.pseudonyms:
+        return False
+    for earlier in pseudonyms:
+        if not any(map(earlier.joins, value_list.pseudonyms)):
+            message = (
                 f"the list {change.amount} and the column {change.column!r} have pseudonyms of different keys, so"
-                f" nobody would be found: {cure(each, given.pseudonyms[0])}"
+                f" nobody would be found: {cure(earlier, value_list.pseudonyms[0])}"
             )
-            raise unwritable(KEYS_DIFFER, said, column=change.column)
+            raise unwritable(KEYS_DIFFER, message, column=change.column)
     return False
 
 
-def _apply_first(one: Replaced) -> str:
-    before = "the pseudonym" if one.code == PSEUDONYM else "that"
-    unseen = (
+def _advice_to_apply_first(earlier: Replaced) -> str:
+    before = "the pseudonym" if earlier.code == PSEUDONYM else "that"
+    older_rows_warning = (
         ". That does not help after an asset that keeps older rows, stores its table itself, or has rows that are not"
         " counted. That asset has to return a table which its IO manager replaces (in dbt: be built anew), or the"
         " list rule must not cover what comes after it"
     )
-    older = "" if one.via in ("", one.asset) else unseen
-    return f"apply the list before {before}, in its newest version: materialize {one.remade()} again{older}"
+    warning = "" if earlier.via in ("", earlier.asset) else older_rows_warning
+    return f"apply the list before {before}, in its newest version: materialize {earlier.remade()} again{warning}"
 
 
-def _entries(hashes: bytes) -> Any:
+def _hash_array(hashes: bytes) -> Any:
     return pa.Array.from_buffers(
         pa.binary(LISTED_BYTES), len(hashes) // LISTED_BYTES, [None, pa.py_buffer(hashes)]
     )
@@ -478,7 +525,9 @@ def _is_unmarked(value: object) -> bool:
 
 @shows_no_value
 def meets(column: Any, change: Change, values: PermitValues) -> bool:
-    """Whether a condition leaves out no value of a column, or all values have the form of a replacement.
+    """Whether a column already meets an obligation.
+
+    A condition must keep every row. For a replacement, only the form of the values is checked, not a pseudonym's key.
 
     Raises:
         UnwritableError: the condition cannot be tested.
@@ -488,7 +537,7 @@ def meets(column: Any, change: Change, values: PermitValues) -> bool:
         texts = [subject_text(value) for value in distinct.to_pylist()]
         if change.code == COARSER:
             again = [subject_text(value) for value in replaced(distinct, change, PermitValues()).to_pylist()]
-            return pa.array([one == other for one, other in zip(texts, again, strict=True)], pa.bool_())
+            return pa.array([old == new for old, new in zip(texts, again, strict=True)], pa.bool_())
         if change.code == FIXED:
             mask = subject_text(str(change.amount))
             return pa.array([text == mask for text in texts], pa.bool_())
@@ -504,6 +553,6 @@ def meets(column: Any, change: Change, values: PermitValues) -> bool:
         try:
             met = _by_distinct(column, change, is_replaced)
         except UnwritableError:
-            # No replacement gives a value that cannot be replaced.
+            # The result of a replacement can always be replaced again, so these values are not such a result.
             return False
     return pc.all(met).as_py() is not False
