@@ -369,7 +369,7 @@ class Requester:
         *,
         is_final: bool,
     ) -> tuple[Effect, ...]:
-        """Sign the permit, unless a silent member could still replace a contradicted vote or widen the claims.
+        """Sign the permit, or wait briefly if a silent member could replace a contradicted vote or widen the claims.
 
         Args:
             is_final: whether all members have answered, or the wait is over.

@@ -160,7 +160,7 @@ class Voter:
         return (*effects, *self._answer(now, ask))
 
     def _answer(self, now: int, ask: VerifiedRecord[Ask]) -> tuple[Effect, ...]:
-        """Vote on a verified ask, or decline it if one of the module's three laws forbids a vote."""
+        """Vote on a verified ask, or decline it with the reason why this node must not vote."""
         body = ask.body
         is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
         if not is_timely:

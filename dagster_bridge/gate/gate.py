@@ -7,7 +7,7 @@ A step runs in this order:
 
 1. `Gate.step` asks the node, and caches the answer as a `GovernedStep`.
 2. `ProjectStores.load`, or one of Comity's IO managers, verifies each input that Dagster loads.
-3. `Gate.enter` verifies the other inputs, checks the outputs, and has the node record their start.
+3. `Gate.enter` verifies inputs with a declared place, checks the outputs, and has the node record their start.
 4. The function runs. `WatchedResults` inspects its results before Dagster sees them.
 5. `Gate.looked_at` compares each output with the inputs. A copy of a classed column may narrow the permit.
 6. `ProjectStores`, or one of Comity's IO managers, applies the permit, and has the node record the version.

@@ -176,7 +176,7 @@ class GovernedStep(Course):
         return outputs
 
     def under_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> Held | None:
-        """An output under the permit of its strictest partition; None if no partition is permitted."""
+        """An output under the permit of one partition, a restricted one if there is any; None if none is permitted."""
         outputs, name = self._permitted_partitions(context, key), name_in(context, key)
         if not outputs:
             return None

@@ -81,7 +81,7 @@ class ManagedOutput(SavedOutput):
         )
 
     def content(self, held: Held) -> Measured:
-        """The content of a stored partition; `UNBOUND`, with a warning, if it cannot be found or hashed."""
+        """The content of a stored partition; `UNBOUND` if it cannot be found or hashed."""
         if self.given is not None:
             lakes = self._step.lakes.get(self._key)
             if lakes:

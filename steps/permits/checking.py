@@ -148,7 +148,7 @@ def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitt
     """Check that replaced columns have the form of their replacement, and that the rows meet the permit's conditions.
 
     A condition is not tested if Comity has filtered all rows, or if its column is withheld or replaced. In the second
-    case, a store with older rows is refused, because Comity has not filtered these rows under this permit.
+    case, a result with `older` rows is refused, because Comity has not filtered these rows under this permit.
     """
     values = (permitted.values or PermitValues()).of(permitted.asset)
     replaced = replaced_names(allowed, permitted)
@@ -184,7 +184,7 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
 
     Groups by a withheld column were counted before that column was removed. So were persons whose ids the permit
     withholds or replaces. The result then only shows that each group has enough rows. Older rows of a store were not
-    counted, so such a result needs all columns of the groups, and the real ids.
+    counted, so a result with `older` rows needs all columns of the groups, and the real ids.
     """
     unchanged = allowed.keys() - replaced_names(allowed, permitted)
     for obliged in groups_for(result.names, permitted):

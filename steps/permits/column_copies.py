@@ -252,7 +252,7 @@ class OutputColumn:
         )
 
     def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
-        """Yield the sources of the column's values. Partial copies count only if no source has nearly all values.
+        """Yield the sources of the column's values.
 
         Args:
             others: the input columns from which it would get no new class. They may explain shared values.
@@ -360,7 +360,7 @@ class OutputColumn:
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Whether the column has values of a source among its own, which neither chance nor `others` explain."""
+        """Whether the column has values of a source among its own, and not by chance."""
         sample = self._sample(source, mask)
         if not chance.are_telling_texts(sample):
             return False

@@ -123,7 +123,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
 
 @shows_no_value
 def _restricted_in_class(value: object, permitted: PermittedOutput) -> Restricted:
-    """Restrict a value and keep its class. If the permit takes nothing from it, it is returned as it is."""
+    """Restrict a value and keep its class. Without obligations and withheld columns, it is returned as it is."""
     names = (columns_in(value) if permitted.columns else None) or []
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):

@@ -61,7 +61,7 @@ class Held:
     """An output under its permit.
 
     Attributes:
-        permitted: its strictest partition.
+        permitted: one of its partitions, a restricted one if there is any.
         declared: the columns that its definition declares. Without any, the permit's columns are a policy's list.
         place: the declared place of its data, unless that is a table in an engine.
     """

@@ -149,7 +149,7 @@ def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
     slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
     for coalition, version_id in slots.values():
         version = held_version(coalition, version_id)
-        kept = _results_to_keep(coalition, version.body.asset, version.body.partition, version.header.realm)
+        kept = _results_to_keep(core, version.body.asset, version.body.partition, version.header.realm)
         partitions.append(replace(kept, version=version_id.hex()))
         yield None
     yield partitions

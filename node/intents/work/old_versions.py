@@ -78,7 +78,7 @@ def marked_and_missing(core: Core, present: set[bytes]) -> tuple[bytes, ...]:
 def old_version(core: Core, version_id: bytes, place: str) -> OldVersion | None:
     """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
 
-    For the exchange it is also None if the version was never copied, or if the copy's deletion is on record.
+    For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
     """
     is_deleted = bool(deletions(core.holdings, version_id, core.identity.member, place))
     if is_deleted and place == EXCHANGE:
