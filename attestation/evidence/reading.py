@@ -8,7 +8,7 @@ from typing import Final
 
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
-BOOLEAN, INTEGER, BITS, OCTETS, OID, SEQUENCE, SET = 0x01, 0x02, 0x03, 0x04, 0x06, 0x30, 0x31
+BOOLEAN, INTEGER, BITS, OCTETS, SEQUENCE = 0x01, 0x02, 0x03, 0x04, 0x30
 _LONG: Final = 0x80
 _OID_BYTES_MAX: Final = 32
 

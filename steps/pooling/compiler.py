@@ -90,11 +90,6 @@ class Compiled:
     offset: int
 
 
-def table_named(sql: str) -> str:
-    """The table that a question is about, in lower case. Raises: QuestionError."""
-    return read_select(sql).table.lower()
-
-
 def compile_question(sql: str, tables: Sequence[Terms]) -> Compiled:
     """Raises: QuestionError: saying what to write instead."""
     select = read_select(sql)

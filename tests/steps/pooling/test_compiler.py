@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.protocol.pooling.figures import Answer, Count, QuestionError, Row, Sum
-from comity.steps.pooling.compiler import compile_question, site_sql, table_named
+from comity.steps.pooling.compiler import compile_question, site_sql
 from comity.steps.pooling.result_table import require_runs, result_table
 from comity.steps.tables.duckdb_types import quoted
 from pooled_visits import VISITS, compiled
@@ -123,7 +123,6 @@ def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql
         pytest.approx(value, rel=1e-12) if isinstance(value, float) else value for value in expected
     ]
     assert {row[-1] for row in result.texts} == {"yes"}
-    assert table_named(sql) == "visits"
     run_on_extremes(database, question.plan)
 
 
