@@ -119,13 +119,13 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     versions: list[_Version] = []
     data: Mapping[str, DataPlace] = options.data if options is not None else {}
     governed = read_governed_assets(Path(wish.home))
-    for found in _found(definitions, wish.select, data, governed, client, say):
-        if not isinstance(found, _Version):
-            report["left_out"].append(found)
-        elif _is_known(client, found):
+    for candidate in _found(definitions, wish.select, data, governed, client, say):
+        if not isinstance(candidate, _Version):
+            report["left_out"].append(candidate)
+        elif _is_known(client, candidate):
             report["known"] += 1
         else:
-            versions.append(found)
+            versions.append(candidate)
     if not versions:
         return report
     if len(versions) > ITEMS_MAX:
@@ -184,9 +184,9 @@ def _by_purpose(
 ) -> dict[str, list[_Version]]:
     """The versions by the purpose of their assets. A statement has one purpose."""
     found: dict[str, list[_Version]] = {}
-    for each in versions:
-        own = options.purpose.nearest([each.asset]) if options is not None else ""
-        found.setdefault(wish.purpose or own, []).append(each)
+    for version in versions:
+        own = options.purpose.nearest([version.asset]) if options is not None else ""
+        found.setdefault(wish.purpose or own, []).append(version)
     return found
 
 
@@ -226,8 +226,12 @@ def _found(
             if table is not None:
                 found = partial(table.content, partial(_recorded_as, client, name))
             partitions = _partitions(node.partitions_def, key, instance)
-            for each in _versions(name, shown, partitions, found, known=not node.is_external):
-                yield replace(each, notes=notes, table=table) if isinstance(each, _Version) else each
+            for candidate in _versions(name, shown, partitions, found, known=not node.is_external):
+                yield (
+                    replace(candidate, notes=notes, table=table)
+                    if isinstance(candidate, _Version)
+                    else candidate
+                )
 
 
 def _recorded_as(client: NodeClient, asset: str, partition: str) -> str:
@@ -267,7 +271,7 @@ def _versions(
     name: str,
     shown: str,
     partitions: Sequence[str],
-    found: Callable[[str], Measured | InLake],
+    content_of: Callable[[str], Measured | InLake],
     *,
     known: bool,
 ) -> Iterator[_Version | NotAdopted]:
@@ -279,7 +283,7 @@ def _versions(
     missing, why = 0, ""
     for partition in partitions:
         try:
-            content = found(partition)
+            content = content_of(partition)
         except UnhashableError:
             content = UNBOUND
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
@@ -325,7 +329,7 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
         except UnwritableError as exc:
             del some[slot]
             refused.setdefault(version.asset, []).append(str(exc))
-    for asset, some in filter(lambda each: each[1], contents.items()):
+    for asset, some in filter(lambda pair: pair[1], contents.items()):
         course.record_kept(some)
         bound = all(content.bound_by != "nothing" for content in some.values())
         entry = AdoptedAsset(asset=asset, partitions=len(some), content="bound" if bound else "not bound")

@@ -171,8 +171,8 @@ class _SharedHost:
         return [each for each in self.transports if each.name_of(peer_id) is not None]
 
     def _on_inbound(self, peer_id: PeerId) -> None:
-        for each in self.transports:
-            each.wake(peer_id)
+        for transport in self.transports:
+            transport.wake(peer_id)
 
     async def _accept(self, stream: INetStream) -> None:
         """Answer on a stream. A coalition that the peer is not in gets the same answer as one that is unknown here."""
@@ -565,8 +565,8 @@ class Libp2pTransport:
         try:
             await stream.widen()
             # The relay may be a peer of another coalition only.
-            for each in self._shared.knowing(circuit.neighbour)[:1]:
-                contact.relayed = (asking, str(each.name_of(circuit.neighbour)))
+            for transport in self._shared.knowing(circuit.neighbour)[:1]:
+                contact.relayed = (asking, str(transport.name_of(circuit.neighbour)))
                 self._changed(contact, came=True)
                 await asking.run()
         finally:

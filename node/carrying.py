@@ -186,9 +186,9 @@ class _Border:
 
     def _planned(self, looked: dict[bytes, Looked], doubted: frozenset[bytes]) -> list[Collection]:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
-        for entry, each in looked.items():
-            if each.objection is not None:
-                self._note([entry], each.objection)
+        for entry, check in looked.items():
+            if check.objection is not None:
+                self._note([entry], check.objection)
         if taken_back := carrier.to_take_back(looked, now, doubted):
             log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
         if said := [*carrier.newer_epochs(now), *taken_back]:

@@ -174,15 +174,15 @@ def open_cores(
     cores: dict[Home, Core] = {}
     errors: dict[Home, Exception] = dict(house.unreadable)
 
-    def attempt(each: HomeContents) -> None:
+    def attempt(contents: HomeContents) -> None:
         try:
-            cores[each.home] = open_one(each)
-            errors.pop(each.home, None)
+            cores[contents.home] = open_one(contents)
+            errors.pop(contents.home, None)
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
-            errors[each.home] = exc
+            errors[contents.home] = exc
 
-    for each in houses:
-        attempt(each)
+    for home_contents in houses:
+        attempt(home_contents)
     if not any(each.home in cores and not each.is_past for each in houses):
         # If all certificates have ended, the clock may be wrong. Then nothing must be written.
         home, error = next(
@@ -190,9 +190,9 @@ def open_cores(
         )
         kind = StoreError if isinstance(error, StoreError) else ConfigError
         raise kind(f"coalition {reach_of(home).name}: {problem_in(error)}") from error
-    for each in houses:
-        if isinstance(errors.get(each.home), CertificateEndedError):
-            attempt(replace(each, may_have_ended=True))
+    for home_contents in houses:
+        if isinstance(errors.get(home_contents.home), CertificateEndedError):
+            attempt(replace(home_contents, may_have_ended=True))
     out = {home: problem_in(error) for home, error in errors.items()} | dict(failed)
     return [(each, cores[each.home]) for each in houses if each.home in cores], out
 
@@ -343,7 +343,7 @@ def _begin_log(
     may_sign: bool,
 ) -> None:
     """Begin or check the log of the node's key, unless that key has never had a certificate in the coalition."""
-    ordered = sorted(certificates, key=lambda each: (each.header.at, each.header.number))
+    ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
     bodies = (decode_body(each, NodeCertificate) for each in ordered)
     of_node = [each for each in bodies if each.node == house.config.node]
     store.node_keys = frozenset(key_id(each.key) for each in of_node)

@@ -313,8 +313,8 @@ class _Node:
         if others:
             self.first.core.coalitions.add(core)
         service.beside = others
-        for each in others:
-            each.beside = [*each.beside, service]
+        for other in others:
+            other.beside = [*other.beside, service]
         self._services = {**self._services, house.home: service}
         self._out.pop(house.home, None)
         core.coalitions.out = [reach for reach, _ in self._out.values()]
@@ -452,8 +452,8 @@ class _Node:
     def _open_later(self, home: Home) -> tuple[HomeContents, Service] | None:
         """Open a coalition beside those that run; None if it is out. Runs in the worker's thread."""
         try:
-            for each in self._services.values():
-                note_reach(each.core)
+            for service in self._services.values():
+                note_reach(service.core)
             house = read_membership(self.house, home)
             return house, self._add(house, self.open(house))
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error

@@ -53,8 +53,8 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
 
         opened, out = open_cores(open_one, house, {})
         first, *others = (core for _, core in opened)
-        for each in others:
-            first.coalitions.add(each)
+        for other in others:
+            first.coalitions.add(other)
         first.coalitions.out = [reach_of(each) for each in out]
         follow_audit_mode(first)
         yield {each.home: core for each, core in opened}

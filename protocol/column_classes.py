@@ -67,7 +67,7 @@ def _split(keys: bytes) -> frozenset[bytes]:
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def column_key(name: str) -> bytes:
     """The key of a column's name, as records hold it. Names that differ only in letter case have the same key."""
-    return sha256(_CASED.sub(lambda found: found[0].casefold(), name).encode())[:KEY_BYTES]
+    return sha256(_CASED.sub(lambda match: match[0].casefold(), name).encode())[:KEY_BYTES]
 
 
 def stems(name: str) -> list[str]:

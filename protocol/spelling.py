@@ -86,32 +86,32 @@ def assets_as_written(text: str) -> str:
     return _ESCAPED.sub(_part_as_written, text) if _MARK in text else text
 
 
-def _part_as_written(found: re.Match[str]) -> str:
-    encoded = found[1]
+def _part_as_written(match: re.Match[str]) -> str:
+    encoded = match[1]
     try:
         part = urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
     except (binascii.Error, ValueError):
-        return found[0]
+        return match[0]
     # Only a part that this module has written is an escape; any other part is an ordinary name. A part has no slash, so
     # that no name looks like a longer one.
-    return part if "/" not in part and _part_spelled(part) == found[0] else found[0]
+    return part if "/" not in part and _part_spelled(part) == match[0] else match[0]
 
 
 def column_spelled(name: str) -> str:
     """A column's name as records hold it: a line break, say, is `_x000A_`, as spreadsheets write it."""
-    return _UNSEEN.sub(lambda found: f"_x{ord(found[0]):04X}_", name)
+    return _UNSEEN.sub(lambda match: f"_x{ord(match[0]):04X}_", name)
 
 
 def column_in_term(name: str) -> str:
     """A column's name as a rule names it: `Fälle` as in `min_count(column=F_x00E4_lle, least=5)`."""
     return _NOT_IN_TERMS.sub(
-        lambda found: "".join(f"_x{ord(each):04X}_" for each in found[0]), column_spelled(name)
+        lambda match: "".join(f"_x{ord(each):04X}_" for each in match[0]), column_spelled(name)
     )
 
 
 def column_as_written(name: str) -> str:
     """The name that a table has, of a column in a record."""
-    return _ESCAPED_CHARACTER.sub(lambda found: chr(int(found[1], 16)), name)
+    return _ESCAPED_CHARACTER.sub(lambda match: chr(int(match[1], 16)), name)
 
 
 def with_article(noun: str) -> str:

@@ -427,8 +427,8 @@ def _parts(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:
     if get_origin(form) is Annotated:
         form = get_args(form)[0]
     if get_origin(form) in (Union, UnionType):
-        for each in get_args(form):
-            yield from _parts(value, each)
+        for alternative in get_args(form):
+            yield from _parts(value, alternative)
     elif isinstance(value, dict):
         parts = cast("dict[str, Any]", value)
         yield from (

@@ -183,8 +183,8 @@ class Clinic(RuleBasedStateMachine):
         for operation in data.draw(self.episodes):
             if not self.operations.oracle.trail:
                 self.operations.do("begin")
-                for each in self.opening:
-                    self.operations.do(*each)
+                for opening_operation in self.opening:
+                    self.operations.do(*opening_operation)
             self.operations.do(*operation)
 
     def teardown(self):

@@ -18,9 +18,9 @@ from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 
 def test_one_result_is_pooled_over_three_levels_and_a_leaf_costs_the_same():
     alone, whole = Hierarchy((7,)), Hierarchy((7, 2, 2))
-    for each in (alone, whole):
-        each.pool()
-        each.check()
+    for hierarchy in (alone, whole):
+        hierarchy.pool()
+        hierarchy.check()
     assert whole.all[0].network.liars
     assert whole.verified(1)[0]
     assert alone.first_leaf() == whole.first_leaf()

@@ -126,10 +126,10 @@ async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path)
             # The search takes keys only after its index has loaded.
             page.wait_for_load_state("networkidle")
             page.locator(".md-search__button").click()
-            for words, found in wanted.items():
+            for words, path in wanted.items():
                 page.get_by_role("combobox").fill(words)
                 page.locator(
-                    f"ol > li:nth-child(-n+3) a[href*='{found}'][href*='h={words.split()[0]}']"
+                    f"ol > li:nth-child(-n+3) a[href*='{path}'][href*='h={words.split()[0]}']"
                 ).first.wait_for()
 
         try:

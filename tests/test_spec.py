@@ -323,9 +323,9 @@ REFERENCE = re.compile(
 
 def references(text: str) -> Iterator[tuple[str, str, list[str]]]:
     """Return page, word (`section` or `step`) and numbers of every reference, also over the end of a line."""
-    for found in REFERENCE.finditer(text):
-        numbers = [number.rstrip(".") for number in re.findall(r"[0-9][0-9.]*", found["numbers"] or "")]
-        yield found["page"], (found["word"] or "").rstrip("s"), numbers
+    for match in REFERENCE.finditer(text):
+        numbers = [number.rstrip(".") for number in re.findall(r"[0-9][0-9.]*", match["numbers"] or "")]
+        yield match["page"], (match["word"] or "").rstrip("s"), numbers
 
 
 def dead_reference(page: str, word: str, numbers: Iterable[str]) -> str | None:

@@ -101,11 +101,11 @@ class EpochState:
             return False
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
-    def counts(self, said: VerifiedRecord[Prepare | Commit]) -> bool:
+    def counts(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
         """Whether a `prepare` or `commit` is by a key that speaks for its member (`is_voice`)."""
-        brought = said.body.certificate
+        brought = statement.body.certificate
         certificate = decode_record(brought) if brought else None
-        return self.is_voice(said.member, said.header.key, said.root_key, certificate)
+        return self.is_voice(statement.member, statement.header.key, statement.root_key, certificate)
 
     def writer_of(self, asset: str) -> str | None:
         """The member in whose namespace an asset lies."""
@@ -246,7 +246,7 @@ def commits_of(
         if len({commit.header.member for _, _, commit in ballots[ballot]}) < current.quorum:
             continue
         said: dict[str, tuple[bool, SignedRecord]] = {}
-        for is_certified, _, commit in sorted(ballots[ballot], key=lambda each: each[:2]):
+        for is_certified, _, commit in sorted(ballots[ballot], key=lambda candidate: candidate[:2]):
             with suppress(VerificationError, DecodeError):
                 if current.counts(verify(commit, directory).as_a(Commit)):
                     said.setdefault(commit.header.member, (is_certified, commit))

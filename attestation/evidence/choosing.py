@@ -28,13 +28,16 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     issuers = _issuers(quoted, files) if kind == "tpm2" else None
     own = b"".join(each.der for each in certificates_in(report[report.find(b"-----BEGIN") :]))
 
-    def serves(each: Signed) -> bool:
+    def serves(document: Signed) -> bool:
         if issuers is not None:
-            return name_text(each.subject if isinstance(each, Certificate) else each.issuer) in issuers
+            return (
+                name_text(document.subject if isinstance(document, Certificate) else document.issuer)
+                in issuers
+            )
         return (
-            not isinstance(each, Certificate)
-            or snp.CHIP not in each.extensions
-            or snp.is_of_chip(each, report)
+            not isinstance(document, Certificate)
+            or snp.CHIP not in document.extensions
+            or snp.is_of_chip(document, report)
         )
 
     brought: set[Hashable] = set()

@@ -97,11 +97,11 @@ def shown(text: bytes | str) -> str:
     return ascii(text[:64] if isinstance(text, str) else text[:64].decode("latin-1"))
 
 
-def compare_nonce(found: bytes, nonce: bytes | None, verdict: Verdict, size: int = 0) -> None:
-    """Check that `found` is the nonce, followed by zeros up to `size` bytes."""
-    if nonce is not None and found != nonce.ljust(size, b"\0"):
+def compare_nonce(actual: bytes, nonce: bytes | None, verdict: Verdict, size: int = 0) -> None:
+    """Check that `actual` is the nonce, followed by zeros up to `size` bytes."""
+    if nonce is not None and actual != nonce.ljust(size, b"\0"):
         raise UnsoundError(
-            "nonce", f"The evidence has another nonce, for another request: {found[:64].hex()}."
+            "nonce", f"The evidence has another nonce, for another request: {actual[:64].hex()}."
         )
     verdict.say(
         "nonce",

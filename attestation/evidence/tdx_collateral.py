@@ -119,10 +119,13 @@ def judge(given: list[Statement], walk: Walk, chain: Chain, body: bytes, qe: byt
     fmspc, pce, numbers = _platform(chain.certificates[0])
     signers: list[Key] = []
     root = chain.root.key
-    for each in walk.pool.certificates:
+    for certificate in walk.pool.certificates:
         with suppress(UnsoundError):
-            if common_name(each.subject) == _SIGNER and walk.chain(each).certificates[1].key == root:
-                signers.append(each.key)
+            if (
+                common_name(certificate.subject) == _SIGNER
+                and walk.chain(certificate).certificates[1].key == root
+            ):
+                signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
     fitting = [one for one in given if f"{(c := one.content).id} {c.fmspc} {c.pce_id}".upper() == wanted]
     if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):

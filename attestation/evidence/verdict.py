@@ -115,13 +115,13 @@ def require_firmware(kind: str, least: Iterable[str]) -> None:
     Raises:
         ConfigError: one is malformed, or the maker's collateral judges the firmware.
     """
-    for each in least:
+    for minimum in least:
         if kind not in _FIRMWARE:
             raise ConfigError(f"--firmware has no effect for {kind}: only its maker judges the firmware")
-        if not re.fullmatch(_FIRMWARE[kind], each.lower()):
+        if not re.fullmatch(_FIRMWARE[kind], minimum.lower()):
             like = "tpm-ifx:NUMBER" if kind == "tpm2" else "milan:3.0.8.115, genoa:N.N.N.N or turin:N.N.N.N.N"
             raise ConfigError(
-                f"--firmware {each!r:.80}: write it as `comity evidence check` prints it, such as {like}"
+                f"--firmware {minimum!r:.80}: write it as `comity evidence check` prints it, such as {like}"
             )
 
 
@@ -141,23 +141,23 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[Line]:
     ]
 
 
-def firmware_line(found: str, least: Iterable[str]) -> Line:
+def firmware_line(firmware: str, least: Iterable[str]) -> Line:
     """Compare firmware with the lowest versions that a publisher accepts. If any are named, one has to be reached."""
-    name, _, version = found.lower().partition(":")
+    name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):
-        return Line("firmware", TIER_MAX, f"The firmware is {found}. No lowest version is named.")
+        return Line("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")
     named = [each for each in listed if each.lower().partition(":")[0] == name]
     own = [int(number) for number in version.split(".")]
-    for each in named:
-        wanted = each.partition(":")[2].split(".")
+    for minimum in named:
+        wanted = minimum.partition(":")[2].split(".")
         if len(wanted) == len(own) and all(
             low.isascii() and low.isdecimal() and int(low) <= have
             for low, have in zip(wanted, own, strict=True)
         ):
-            return Line("firmware", TIER_MAX, f"The firmware is {found}, which is at least {each}.")
+            return Line("firmware", TIER_MAX, f"The firmware is {firmware}, which is at least {minimum}.")
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
     said = (
         f"is outdated: the lowest version is {named[0]}" if named else f"is of another kind than {listed[0]}"
     )
-    return Line("firmware", tier, f"The firmware {found} {said}.")
+    return Line("firmware", tier, f"The firmware {firmware} {said}.")

@@ -93,8 +93,8 @@ class Governance:
         """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
         policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
-        for each in (each for policy in policies for each in policy.recognises):
-            first.setdefault(each.coalition, each)
+        for recognition in (each for policy in policies for each in policy.recognises):
+            first.setdefault(recognition.coalition, recognition)
         return {i: each for i, each in first.items() if not 0 < each.not_after <= t}
 
 

@@ -145,7 +145,7 @@ def appraise(
             continue
         found = replace(found, sources=frozenset(context.sources))
         results.append(_with_freshness(found, body, held) if is_third else found)
-    best = max(results, key=lambda each: (each.tier, each.freshness == "fresh"), default=None)
+    best = max(results, key=lambda result: (result.tier, result.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None
 
 
@@ -274,7 +274,7 @@ def _enrolment(quoted: Quoted, evidence: Attestation, held: _Held) -> Line:
     return Line("enrolment", TIER_MAX if count >= needed else 1, said)
 
 
-def _with_freshness(found: EvidenceResult, evidence: Attestation, held: _Held) -> EvidenceResult:
+def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _Held) -> EvidenceResult:
     """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
     ages = [(record.member, held.t - record.header.at) for record in held.challenges(evidence)]
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
@@ -284,7 +284,7 @@ def _with_freshness(found: EvidenceResult, evidence: Attestation, held: _Held) -
     if len(held.epoch.members) == 1:
         said = "A coalition of one has nobody who could give a challenge."
     text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {said}"
-    return replace(found, freshness=freshness, lines=(*found.lines, Line("freshness", TIER_MAX, text)))
+    return replace(result, freshness=freshness, lines=(*result.lines, Line("freshness", TIER_MAX, text)))
 
 
 def _of_members(count: int, needed: int) -> str:

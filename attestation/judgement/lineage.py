@@ -249,9 +249,9 @@ def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]
 
 def realm_problem(realm: str, inputs: Iterable[Source]) -> Finding | None:
     """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
-    for found in inputs:
-        if found.state.realm not in (PRODUCTION, realm):
-            return refuse("preview_input", asset=found.asset, realm=found.state.realm)
+    for source in inputs:
+        if source.state.realm not in (PRODUCTION, realm):
+            return refuse("preview_input", asset=source.asset, realm=source.state.realm)
     return None
 
 
@@ -260,20 +260,20 @@ def slope_findings(
 ) -> list[Finding]:
     """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
     findings: list[Finding] = []
-    for found in inputs:
-        if found.state.tier <= tier:
+    for version in inputs:
+        if version.state.tier <= tier:
             continue
-        for owner in found.state.owners:
+        for owner in version.state.owners:
             if any(
                 record.member == owner and record.body.type == "trust" and record.body.tier_to <= tier
                 for record in transitions
             ):
                 continue
             need = Need(code="transition", parameters={"member": owner, "type": "trust", "tier": tier})
-            source = found.asset
+            source = version.asset
             findings.append(
                 defer(
-                    "trust_slope", need, asset=asset, input=source, tier_from=found.state.tier, tier_to=tier
+                    "trust_slope", need, asset=asset, input=source, tier_from=version.state.tier, tier_to=tier
                 )
             )
     return findings
@@ -340,9 +340,9 @@ def live_owners(
 ) -> tuple[str, ...]:
     """The owners of the inputs whose supporting vote a permit needs."""
     live: set[str] = set()
-    for found in inputs:
-        for owner in found.state.owners:
+    for source in inputs:
+        for owner in source.state.owners:
             policy = policies.get(owner)
-            if is_live(policy.body if policy is not None else None, found.state.data_classes, t):
+            if is_live(policy.body if policy is not None else None, source.state.data_classes, t):
                 live.add(owner)
     return tuple(sorted(live))

@@ -55,7 +55,7 @@ def accepted(
 
 def vouchers_among(records: Mapping[bytes, AnyRecord], governance: Governance, t: int) -> dict[Key, Accepted]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
-    named = sorted(only(Voucher, records.values()), key=lambda each: (each.body.not_after, each.id))
+    named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
     found = (accepted(each, governance, records.get, t) for each in named)
     return {key: each for each in found if each is not None for key in each.covered()}
 
@@ -160,8 +160,8 @@ def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
     """Whether a state demands all that another one does."""
     every = {each.column_class for each in outer.column_classes if each.every}
     keys = defaultdict[str, set[bytes]](set)
-    for each in outer.column_classes:
-        keys[each.column_class] |= each.key_set()
+    for entry in outer.column_classes:
+        keys[entry.column_class] |= entry.key_set()
     return (
         (outer.realm, outer.purpose) == (inner.realm, inner.purpose)
         and outer.tier >= inner.tier

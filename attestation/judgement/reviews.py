@@ -126,11 +126,11 @@ def review_problem(reviewer: Chain, about: Sequence[Signed], requester: Chain | 
         return BY_AGENT
     if requester is not None and _overlap(reviewer, requester):
         return OWN_INTENT
-    for each in about:
-        if each.is_authorship and _overlap(reviewer, each.chain):
+    for statement in about:
+        if statement.is_authorship and _overlap(reviewer, statement.chain):
             return OWN_CODE
-        if each.record.member == reviewer.links[0].member and reviewer.subjects & authors_of(
-            each.record.body
+        if statement.record.member == reviewer.links[0].member and reviewer.subjects & authors_of(
+            statement.record.body
         ):
             return OWN_CODE
     return None

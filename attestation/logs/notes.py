@@ -119,8 +119,8 @@ class Note:
     def with_lines(self, *lines: Line) -> Note:
         """The note with further signatures, of keys that have none on it yet, up to `NOTE_LINES_MAX`."""
         every: dict[tuple[str, bytes], Line] = {}
-        for each in (*self.lines, *lines):
-            every.setdefault((each.name, each.key_id), each)
+        for line in (*self.lines, *lines):
+            every.setdefault((line.name, line.key_id), line)
         return replace(self, lines=tuple(every.values())[:NOTE_LINES_MAX])
 
 

@@ -73,10 +73,13 @@ def signed_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> S
     named = _ORIGIN.fullmatch(checkpoint.origin)
     if named is None or note.text != str(checkpoint) or not checkpoint.size:
         return None
-    for each in certificates:
-        if (member_of(each.node)[:_MEMBER_CHARS], key_id(each.key).hex()[:_DIGITS]) == (named[1], named[3]):
-            verifier = Verifier(checkpoint.origin, SIGNS, each.key)
+    for certificate in certificates:
+        if (member_of(certificate.node)[:_MEMBER_CHARS], key_id(certificate.key).hex()[:_DIGITS]) == (
+            named[1],
+            named[3],
+        ):
+            verifier = Verifier(checkpoint.origin, SIGNS, certificate.key)
             alone = Note(note.text, tuple(line for line in note.lines if line.is_by(verifier))[:1])
             if alone.is_signed_by(verifier):
-                return SignedCheckpoint(checkpoint, alone, each)
+                return SignedCheckpoint(checkpoint, alone, certificate)
     return None

@@ -279,7 +279,7 @@ def mark(
     marks = _marks_by(holdings, author, made.id)
     own = [r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))]
     inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
-    worst, wrong = max(inputs, key=lambda each: each[0], default=(Soundness.SOUND, b""))
+    worst, wrong = max(inputs, key=lambda pair: pair[0], default=(Soundness.SOUND, b""))
     ended = [each for each in own if _cause_of(each) > worst]
     may_end = knows_origins and len(marks) < MARKS_MAX
     if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
@@ -308,8 +308,8 @@ def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
     return max(map(_cause_of, marks), default=Soundness.SOUND)
 
 
-def _cause_of(said: AnyRecord) -> Soundness:
-    return Soundness.OUT_OF_DATE if says_out_of_date(said.body) else Soundness.WRONG
+def _cause_of(observation: AnyRecord) -> Soundness:
+    return Soundness.OUT_OF_DATE if says_out_of_date(observation.body) else Soundness.WRONG
 
 
 def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:

@@ -39,7 +39,7 @@ class Said(NamedTuple):
     lock: Choice | None = None
 
 
-def may_prepare(said: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_prepare(statements: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
     """Whether a member may prepare an epoch in a ballot.
 
     It says nothing in a ballot below or at its last one. After a commit it prepares the same epoch, or one that a
@@ -48,19 +48,21 @@ def may_prepare(said: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bo
     Args:
         prepared: the choices that a quorum has prepared.
     """
-    if choice.ballot <= said.last:
+    if choice.ballot <= statements.last:
         return False
-    if said.lock is None or said.lock.epoch == choice.epoch:
+    if statements.lock is None or statements.lock.epoch == choice.epoch:
         return True
     return any(
-        said.lock.ballot < other.ballot < choice.ballot for other in prepared if other.epoch == choice.epoch
+        statements.lock.ballot < other.ballot < choice.ballot
+        for other in prepared
+        if other.epoch == choice.epoch
     )
 
 
-def may_commit(said: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_commit(statements: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
     """Whether a member may commit an epoch in a ballot: a quorum has prepared it, and the member is not further on."""
-    is_committed = said.lock is not None and said.lock.ballot == choice.ballot
-    return choice in prepared and choice.ballot >= said.last and not is_committed
+    is_committed = statements.lock is not None and statements.lock.ballot == choice.ballot
+    return choice in prepared and choice.ballot >= statements.last and not is_committed
 
 
 class Ballots:
@@ -99,7 +101,7 @@ class Ballots:
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})
             known = commits.setdefault(record.member, record.record)
-            commits[record.member] = min(known, record.record, key=lambda each: each.id)
+            commits[record.member] = min(known, record.record, key=lambda commit: commit.id)
             if len(commits) >= self.epoch.quorum:
                 self._committed.add(choice)
             lock = choice if lock is None or choice > lock else lock

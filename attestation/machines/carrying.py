@@ -135,14 +135,16 @@ class Carrier:
             Examiner(self.lower, governance, self.author.member, now),
             self._destinations(now),
         )
-        for each in crossings:
-            objection = examiner.objection(each, to)
+        for crossing in crossings:
+            objection = examiner.objection(crossing, to)
             agreed = (
-                d for d in destinations if not examiner.not_agreeing(each.versions, each.state.owners, d)
+                d
+                for d in destinations
+                if not examiner.not_agreeing(crossing.versions, crossing.state.owners, d)
             )
             vouchers = tuple(examiner.vouchers.values())
-            found[each.entry(to)] = Looked(
-                each, objection.cause if objection else None, frozenset(agreed), vouchers
+            found[crossing.entry(to)] = Looked(
+                crossing, objection.cause if objection else None, frozenset(agreed), vouchers
             )
             examiner.vouchers.clear()
         return found
@@ -150,10 +152,14 @@ class Carrier:
     def _destinations(self, now: int) -> set[Destination]:
         """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
         by_member: dict[str, list[Destination]] = {}
-        for each in sorted(self.upper.every(Transition), key=lambda each: -each.header.at):
-            if each.body.to is not None and each.body.type == "cross" and now < each.body.not_after:
-                wanted = Destination(each.body.to, each.body.asset, each.body.purpose)
-                by_member.setdefault(each.member, []).append(wanted)
+        for transition in sorted(self.upper.every(Transition), key=lambda transition: -transition.header.at):
+            if (
+                transition.body.to is not None
+                and transition.body.type == "cross"
+                and now < transition.body.not_after
+            ):
+                wanted = Destination(transition.body.to, transition.body.asset, transition.body.purpose)
+                by_member.setdefault(transition.member, []).append(wanted)
         share = ONWARD_MAX // MEMBERS_MAX
         return {each for member in self.upper.epoch.members for each in by_member.get(member, [])[:share]}
 
@@ -235,13 +241,13 @@ class Carrier:
 def _batches(looked: Mapping[bytes, Looked]) -> Iterator[dict[bytes, Looked]]:
     """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
     batch, onward, versions, size = dict[bytes, Looked](), frozenset[Destination](), 0, 0
-    for entry, each in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
-        more, larger = len(each.crossing.versions), len(encode(each.crossing))
+    for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
+        more, larger = len(check.crossing.versions), len(encode(check.crossing))
         if batch and (
-            each.onward != onward or versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
+            check.onward != onward or versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
         ):
             yield batch
             batch, versions, size = {}, 0, 0
-        batch[entry], onward, versions, size = each, each.onward, versions + more, size + larger
+        batch[entry], onward, versions, size = check, check.onward, versions + more, size + larger
     if batch:
         yield batch

@@ -46,9 +46,9 @@ def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, A
         wanted.setdefault(key[0], set()).add(key)
     found: dict[Key, Accepted] = {}
     for carrier, lacking in sorted(wanted.items()):
-        for each in standing_vouchers(holdings, carrier, t):
-            covered = lacking.intersection(each.covered())
-            found |= dict.fromkeys(sorted(covered), each)
+        for voucher in standing_vouchers(holdings, carrier, t):
+            covered = lacking.intersection(voucher.covered())
+            found |= dict.fromkeys(sorted(covered), voucher)
             lacking.difference_update(covered)
             if not lacking:
                 break

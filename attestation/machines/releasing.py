@@ -116,9 +116,9 @@ def approvals_named(copy: Observation) -> list[str]:
 
 def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
-    for each in holdings.about(made.id):
-        if each.member == made.member and each.header.outcome == "observed" and _is_for(each, member):
-            return each.id
+    for record in holdings.about(made.id):
+        if record.member == made.member and record.header.outcome == "observed" and _is_for(record, member):
+            return record.id
     return None
 
 
@@ -132,9 +132,11 @@ def back_to_copy(
     if member == made.member or not _is_checked(holdings, made, member):
         return [made]
     found: list[VerifiedRecord[Actuation]] = []
-    for each in chain([made], versions_before(holdings, made)):
-        found.append(each)
-        if released(holdings, each, member) is not None and "rolled_back" not in taken_back(holdings, each):
+    for version in chain([made], versions_before(holdings, made)):
+        found.append(version)
+        if released(holdings, version, member) is not None and "rolled_back" not in taken_back(
+            holdings, version
+        ):
             return found
     return []
 
@@ -186,16 +188,19 @@ def answers(
 
     Only people of the writer's organization count. A decline does not end, and counts against `EVERYBODY` too.
     """
-    for each in only(Observation, holdings.about(made.id)):
-        to = each.body.parameters.get(MEMBER)
-        if each.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
-            stands, then = _stands(holdings, each, t), each.header.at
-        elif each.header.outcome == "approved" and _is_for(each, member):
-            stands, then = each.body.shown == made.body.content.digest and _holds(holdings, each, t), t
+    for observation in only(Observation, holdings.about(made.id)):
+        to = observation.body.parameters.get(MEMBER)
+        if observation.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
+            stands, then = _stands(holdings, observation, t), observation.header.at
+        elif observation.header.outcome == "approved" and _is_for(observation, member):
+            stands, then = (
+                observation.body.shown == made.body.content.digest and _holds(holdings, observation, t),
+                t,
+            )
         else:
             continue
-        if stands and each.role == "subject":
-            yield each, classes_for_version(holdings, governance, each.authority, made, then)
+        if stands and observation.role == "subject":
+            yield observation, classes_for_version(holdings, governance, observation.authority, made, then)
 
 
 def classes_for_version(
@@ -264,9 +269,13 @@ def agreements(
     holdings: Holdings, records: Iterable[AnyRecord], t: int
 ) -> Iterator[VerifiedRecord[Observation]]:
     """Those of the records that agree to copies at t."""
-    for each in only(Observation, records):
-        if each.body.claim == RELEASED_TO and each.header.outcome == "approved" and _holds(holdings, each, t):
-            yield each
+    for observation in only(Observation, records):
+        if (
+            observation.body.claim == RELEASED_TO
+            and observation.header.outcome == "approved"
+            and _holds(holdings, observation, t)
+        ):
+            yield observation
 
 
 def has_results(holdings: Holdings) -> bool:

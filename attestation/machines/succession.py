@@ -84,7 +84,7 @@ def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
     ends = draft.body.started + SIGNING_S_MAX
     until, reason, withdrawn = 0, "", False
     declined: dict[str, str] = {}
-    for record in sorted(holdings.remarks_on(draft.id), key=lambda each: (each.header.at, each.id)):
+    for record in sorted(holdings.remarks_on(draft.id), key=lambda remark: (remark.header.at, remark.id)):
         if record.role not in ("organization", "node"):
             continue
         why = str(record.body.parameters.get(REASON, ""))

@@ -151,9 +151,9 @@ class Examiner:
                 for group in classes_behind(intent.body, made.body.asset):
                     ahead += (each for each in group.all_inputs() if each not in seen)
                     seen.update(group.all_inputs())
-                    for each in group.crossings:
-                        key = key_of(intent, group, each)
-                        owners = filter(stands_for, each.state.owners)
+                    for crossing in group.crossings:
+                        key = key_of(intent, group, crossing)
+                        owners = filter(stands_for, crossing.state.owners)
                         found += (
                             (o, group.asset, key if key and stands_for(o, key[1]) else None) for o in owners
                         )

@@ -146,7 +146,7 @@ class _Earlier:
     def of(self, *domains: str) -> Iterator[AssetRule]:
         """The entries of some domains, in the order of the policy."""
         found = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
-        return (rule for _, rule in heapq.merge(*found, key=lambda each: each[0]))
+        return (rule for _, rule in heapq.merge(*found, key=lambda pair: pair[0]))
 
 
 def _path(rule: AssetRule) -> str:
@@ -233,8 +233,8 @@ def _misspelt(named: Collection[str], given: Iterable[str]) -> dict[str, str]:
             near = next((known[each] for each in _spellings(name, 4) if each in known), "")
             if near:
                 found[name] = near
-        for each in _spellings(name, 3):
-            known.setdefault(each, name)
+        for spelling in _spellings(name, 3):
+            known.setdefault(spelling, name)
     return found
 
 

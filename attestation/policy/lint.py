@@ -125,20 +125,20 @@ def _columns_optional(
     if assets is None or spoken:
         return
     premises = known.published["include"]
-    for each in rules:
-        if each.rule.actions != ("include",) or not _is_on_columns(each, rules):
+    for rule in rules:
+        if rule.rule.actions != ("include",) or not _is_on_columns(rule, rules):
             continue
         # A class that follows a column is also judged if the output declares no columns.
         picked = [
             asset
             for asset, state in zip(assets, premises.states[1:], strict=True)
-            if possible_from({**state, "column_class": _listed_classes(asset)}, premises, each.policy)
+            if possible_from({**state, "column_class": _listed_classes(asset)}, premises, rule.policy)
         ]
         bare = [asset for asset in picked if not asset.classed()]
         if bare and (len(picked) < len(assets) or len(bare) == len(picked)):
             what = f"an output of `{bare[0].pattern}` that declares no columns escapes this rule on columns"
             hint = "refuse `materialize` when { context.columns == 0 }, or class the asset's columns"
-            problem = positions.problem(each.statement.effect.offset, "columns_optional", what, hint)
+            problem = positions.problem(rule.statement.effect.offset, "columns_optional", what, hint)
             yield replace(problem, severity="warning")
             return
 

@@ -222,26 +222,26 @@ def obligation_doubts(
     """
     found = [each for each in obliged(written, names) if each.entry is not None]
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for each in found:
-        by_entry[each.entry[0] if each.entry else -1].append(each.obligation)
+    for duty in found:
+        by_entry[duty.entry[0] if duty.entry else -1].append(duty.obligation)
     said: set[tuple[str, str]] = set()
-    for each in found:
-        for code, message, hint in _doubts_of(each, by_entry):
-            if (each.written.rule.id, code) not in said:
-                said.add((each.written.rule.id, code))
-                annotations = {a.name.text: a.value or a.name for a in each.written.statement.annotations}
+    for duty in found:
+        for code, message, hint in _doubts_of(duty, by_entry):
+            if (duty.written.rule.id, code) not in said:
+                said.add((duty.written.rule.id, code))
+                annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
                 problem = positions.problem(annotations["obliges"].offset, code, message, hint)
                 yield replace(problem, severity="warning")
 
 
-def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[tuple[str, str, str]]:
+def _doubts_of(duty: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[tuple[str, str, str]]:
     """Code, message and hint of each doubt about one obligation on the assets of one entry."""
-    if each.entry is None or each.obligation.code in VALUE_OBLIGATIONS:
+    if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return
-    position, entry = each.entry
-    parameters, listed = each.obligation.parameters, {column.name for column in entry.columns}
-    grouping = _grouping(each.obligation)
-    if each.obligation.code == MIN_GROUP_ROWS and not grouping:
+    position, entry = duty.entry
+    parameters, listed = duty.obligation.parameters, {column.name for column in entry.columns}
+    grouping = _grouping(duty.obligation)
+    if duty.obligation.code == MIN_GROUP_ROWS and not grouping:
         what = (
             f"`{entry.pattern}` names no column that groups its rows, so this rule refuses everything there"
         )
@@ -249,12 +249,12 @@ def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> I
         yield "rows_by_unset", what, hint
     for name in (
         name
-        for name in (*grouping, _column(each.obligation, "distinct"))
+        for name in (*grouping, _column(duty.obligation, "distinct"))
         if name and listed and name.casefold() not in map(str.casefold, listed)
     ):
         what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])
-        if each.obligation.code == MIN_COUNT:
+        if duty.obligation.code == MIN_COUNT:
             return
     counting = (column.name for column in entry.columns if classed_as_count(column))
     together, classes = (
@@ -262,8 +262,8 @@ def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> I
         {c.name: c.column_class for c in entry.classed() if "*" not in c.name},
     )
     doubts = (
-        count_doubt(each.obligation, counting, compared_columns(together)),
-        person_doubt(each.obligation, together, classes),
+        count_doubt(duty.obligation, counting, compared_columns(together)),
+        person_doubt(duty.obligation, together, classes),
     )
     for code, message, hint in filter(None, doubts):
         yield code, f"`{entry.pattern}`: {message}", hint

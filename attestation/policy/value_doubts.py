@@ -50,17 +50,17 @@ def value_doubts(
     # A rule that applies to no entry is looked at, too.
     found = [*obliged(written, names), *obliged(written, PolicyNames())]
     said: set[tuple[str, str]] = set()
-    for each in (each for each in found if each.obligation.code in VALUE_OBLIGATIONS):
-        for code, message, hint in _doubts_of(each, names):
-            if (each.written.rule.id, code) not in said:
-                said.add((each.written.rule.id, code))
-                annotations = {a.name.text: a.value or a.name for a in each.written.statement.annotations}
+    for duty in (each for each in found if each.obligation.code in VALUE_OBLIGATIONS):
+        for code, message, hint in _doubts_of(duty, names):
+            if (duty.written.rule.id, code) not in said:
+                said.add((duty.written.rule.id, code))
+                annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
                 problem = positions.problem(annotations["obliges"].offset, code, message, hint)
                 yield problem if code in _ERRORS else replace(problem, severity="warning")
 
 
-def _doubts_of(each: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
-    code, parameters = each.obligation.code, each.obligation.parameters
+def _doubts_of(duty: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
+    code, parameters = duty.obligation.code, duty.obligation.parameters
     try:
         _, amount = manner_of(code, parameters)
     except DecodeError as exc:
@@ -74,9 +74,9 @@ def _doubts_of(each: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
         said = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
         yield "obligation_malformed", said, nearest(str(parameters["class"]), sorted(names.column_classes))
         return
-    entry = each.entry[1] if each.entry is not None else None
+    entry = duty.entry[1] if duty.entry is not None else None
     classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
-    columns = columns_named(each.obligation, entry)
+    columns = columns_named(duty.obligation, entry)
     for name in columns if code == PSEUDONYM else ():
         yield from _guessed(name, classes.get(name.casefold(), ""))
     if entry is None:

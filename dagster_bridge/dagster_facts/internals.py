@@ -253,14 +253,14 @@ def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.Ab
 
 
 def say_of_partitions(
-    context: StepExecutionContext, key: dg.AssetKey, said: Mapping[str, Mapping[str, object]]
+    context: StepExecutionContext, key: dg.AssetKey, by_partition: Mapping[str, Mapping[str, object]]
 ) -> None:
     """Add metadata to the materialization of each partition, or of the whole asset if the partition is empty.
 
     Dagster's own `add_asset_metadata` does the same, but lists all partitions of the run again for each of them.
     """
     accumulator = getattr(context, ATTACHED)
-    for partition, metadata in said.items():
+    for partition, metadata in by_partition.items():
         accumulator = accumulator.with_additional_asset_metadata(key, partition or None, metadata)
     setattr(context, ATTACHED, accumulator)
 

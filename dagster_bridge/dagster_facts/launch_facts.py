@@ -217,8 +217,8 @@ def _makers(unit: Unit, maker: Mapping[Slot, Unit]) -> set[str]:
 def _placed(unit: Unit, maker: Mapping[Slot, Unit], done: Mapping[str, Unit]) -> Unit:
     inside: set[Slot] = set()
     outside: set[Slot] = set()
-    for each in unit.inputs:
-        slot = (each.asset, each.partition)
+    for unit_input in unit.inputs:
+        slot = (unit_input.asset, unit_input.partition)
         source = maker.get(slot)
         if source is None or source.name == unit.name:
             outside.add(slot)

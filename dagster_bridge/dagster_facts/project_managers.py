@@ -458,9 +458,9 @@ class ValuesThrough(AssetValueLoader):
     def _ensure_resource_instances_in_cache(self, *args: Any, **kwargs: Any) -> None:
         super()._ensure_resource_instances_in_cache(*args, **kwargs)
         cache: dict[str, Any] = self._resource_instance_cache
-        for key, each in cache.items():
-            if isinstance(each, dg.IOManager) and not isinstance(each, _Through):
-                cache[key] = _Through(each, self._load)
+        for key, resource in cache.items():
+            if isinstance(resource, dg.IOManager) and not isinstance(resource, _Through):
+                cache[key] = _Through(resource, self._load)
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)  # type: ignore[no-untyped-call]

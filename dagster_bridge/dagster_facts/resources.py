@@ -56,8 +56,8 @@ def _resource(within: Any, path: str) -> Generator[object]:
             job, run = within.job_def, within.dagster_run
             config: dict[str, Any] = {}
             configs: list[Any] = [job.run_config, run.run_config]
-            for each in filter(None, configs):
-                config.update(each.get("resources") or ())
+            for run_config in filter(None, configs):
+                config.update(run_config.get("resources") or ())
             options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
             built = _built(job.resource_defs, key, config, stack, **options)
         try:

@@ -96,11 +96,11 @@ class GovernedFilesIOManager(GovernedIOManager):
     def _folder(self) -> Path:
         return place_of(self.base)
 
-    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, found: Found[Any]) -> None:
+    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, version: Found[Any]) -> None:
         governed = read_governed_assets(self._home()) if not asset.partners and self.publish else None
         if governed is None:
             return
         slot = Slot(tuple(asset.name.split("/")), partition)
-        given = self._store().copy_if_due(reader.client, governed.member, slot, found).given
+        given = self._store().copy_if_due(reader.client, governed.member, slot, version).given
         if given is not None:
             log.warning("Comity: %s", given.in_words())

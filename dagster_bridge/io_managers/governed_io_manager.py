@@ -348,7 +348,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """The organization's own folder that the store is in."""
         raise NotImplementedError
 
-    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, found: Found[Any]) -> None:
+    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, version: Found[Any]) -> None:
         """Called with each version that the node has admitted."""
 
     def _load(self, context: dg.InputContext) -> object:

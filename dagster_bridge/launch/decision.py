@@ -83,7 +83,7 @@ class Decision:
     def terms(self) -> list[TermForm]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
         deciding = _DECIDING[self.word]
-        said = sorted(self.said, key=lambda each: each.answer.outcome not in deciding)
+        said = sorted(self.said, key=lambda reply: reply.answer.outcome not in deciding)
         return _each_once((*self.causes, *(cause for each in said for cause in each.answer.causes)))
 
     def needs(self) -> list[TermForm]:

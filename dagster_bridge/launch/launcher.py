@@ -457,12 +457,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             run.run_id, over_tags(run.tags) | decided_tags(decision) | {NARROWED_TAG: runs_named(created)}
         )
         self._tell(run, decision, links)
-        for each in created:
+        for run_id in created:
             # Submit before this run is ended. If the process ends in between, the launch begins again and finds the new
             # runs submitted.
-            known = self._instance.get_run_by_id(each)
+            known = self._instance.get_run_by_id(run_id)
             if known is not None and known.status == dg.DagsterRunStatus.NOT_STARTED:
-                self._instance.submit_run(each, workspace)
+                self._instance.submit_run(run_id, workspace)
         self._instance.report_run_canceled(
             run, f"{words_of(decision)}. {_who_goes_on(created[: len(parts)], created[len(parts) :])}"
         )

@@ -69,8 +69,8 @@ def _whole_sets(
     return frozenset(key for key in wanted if graph.get(key).execution_set_asset_keys & made <= wanted)
 
 
-def _ranges(found: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, several: bool) -> Iterator[Part]:
-    for keys, group in groupby(found, key=lambda each: each[1]):
+def _ranges(selections: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, several: bool) -> Iterator[Part]:
+    for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
             ends = _products(partitions) if several else [(partitions[0], partitions[-1])]
@@ -81,7 +81,7 @@ def _products(partitions: Iterable[str]) -> list[tuple[str, str]]:
     """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
     found: list[tuple[str, str]] = []
     before: list[str] = []
-    for _, group in groupby(partitions, key=lambda each: each.partition("|")[0]):
+    for _, group in groupby(partitions, key=lambda partition: partition.partition("|")[0]):
         row = list(group)
         others = [each.partition("|")[2] for each in row]
         first = found.pop()[0] if others == before else row[0]

@@ -164,32 +164,32 @@ def table_of(decision: Decision) -> Metadata:
     return metadata
 
 
-def _votes(said: Iterable[Said]) -> Iterable[_Row]:
-    for each in said:
-        if not isinstance(each.answer, ExplainAnswer):
-            yield from ((each.unit, member, vote) for member, vote in sorted(each.answer.votes.items()))
+def _votes(replies: Iterable[Said]) -> Iterable[_Row]:
+    for reply in replies:
+        if not isinstance(reply.answer, ExplainAnswer):
+            yield from ((reply.unit, member, vote) for member, vote in sorted(reply.answer.votes.items()))
 
 
-def _ways(said: Iterable[Said]) -> Iterable[_Row]:
+def _ways(replies: Iterable[Said]) -> Iterable[_Row]:
     """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
-    for each in said:
-        for way in each.answer.ways:
+    for reply in replies:
+        for way in reply.answer.ways:
             because = (
-                each.answer.way_reason if way.chosen else "; ".join(term.in_words() for term in way.causes)
+                reply.answer.way_reason if way.chosen else "; ".join(term.in_words() for term in way.causes)
             )
-            yield each.unit, way.way, "yes" if way.chosen else "", way.outcome, because
+            yield reply.unit, way.way, "yes" if way.chosen else "", way.outcome, because
 
 
 def _causes(decision: Decision) -> Iterable[_Row]:
     for term in decision.causes:
         yield "", decision.outcome, term.code, term.rule, term.in_words()
-    for each in decision.said:
-        outcome = f"{each.answer.outcome} (foreseen)" if each.foreseen else each.answer.outcome
-        terms = [*each.answer.causes, *(t for t in each.answer.needs if t not in each.answer.causes)]
+    for reply in decision.said:
+        outcome = f"{reply.answer.outcome} (foreseen)" if reply.foreseen else reply.answer.outcome
+        terms = [*reply.answer.causes, *(t for t in reply.answer.needs if t not in reply.answer.causes)]
         for term in terms:
-            yield each.unit, outcome, term.code, term.rule, term.in_words()
+            yield reply.unit, outcome, term.code, term.rule, term.in_words()
         if not terms:
-            yield each.unit, outcome
+            yield reply.unit, outcome
 
 
 def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
@@ -202,8 +202,8 @@ def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
     return dg.MetadataValue.table(records, schema)
 
 
-def _waits(each: Said) -> bool:
-    return bool(each.intent) and each.answer.outcome in UNDECIDED
+def _waits(reply: Said) -> bool:
+    return bool(reply.intent) and reply.answer.outcome in UNDECIDED
 
 
 def _cut(text: str) -> str:

@@ -117,10 +117,10 @@ def partner_assets(
     shown = (
         [replace(row, columns=[]) for row in assets] if published is None else _lying_there(assets, published)
     )
-    ordered = sorted(shown, key=lambda each: (each.asset, each.partition))
+    ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
     specs = (
         _spec_if_possible(asset, list(rows), group_name, io_manager_key)
-        for asset, rows in groupby(ordered, key=lambda each: each.asset)
+        for asset, rows in groupby(ordered, key=lambda row: row.asset)
     )
     return [spec for spec in specs if spec is not None]
 
@@ -267,7 +267,7 @@ def _spec_if_possible(
 
 def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
     """The partitions that Dagster accepts, sorted by name. If there are too many, the newest are kept."""
-    newest_first = sorted(rows, key=lambda each: (each.made_at, each.partition), reverse=True)
+    newest_first = sorted(rows, key=lambda row: (row.made_at, row.partition), reverse=True)
     held: list[str] = []
     for row in newest_first:
         if not row.partition:
@@ -293,7 +293,7 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
     among = set(partitions) or {""}
     # Raises if no partition is left. Then there is no asset to show.
     newest = max(
-        (row for row in rows if row.partition in among), key=lambda each: (each.made_at, each.generation)
+        (row for row in rows if row.partition in among), key=lambda row: (row.made_at, row.generation)
     )
     governance = newest.governance
     metadata: dict[str, Any] = {

@@ -139,14 +139,14 @@ def _newest(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, d
     return found
 
 
-def _complete(found: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
+def _complete(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
     """The actuations of all watched assets, for each partition that all have."""
-    partitions = {partition for versions in found.values() for partition in versions}
+    partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partition for partition in partitions):
         partitions.discard("")
     complete: dict[str, tuple[str, ...]] = {}
     for partition in sorted(partitions)[:PARTITIONS_MAX]:
-        versions = [each.get(partition, each.get("", "")) for each in found.values()]
+        versions = [each.get(partition, each.get("", "")) for each in by_asset.values()]
         if all(versions):
             complete[partition] = tuple(versions)
     return complete

@@ -247,7 +247,7 @@ def described(definitions: dg.Definitions) -> dict[str, Any]:
     apart = (key for key in read & graph.external_asset_keys if ASSET_KEY in graph.get(key).metadata)
     outside = sorted(key.to_user_string() for key in apart)
     return {
-        "assets": sorted(assets, key=lambda each: each["asset"])[:LISTED_MAX],
+        "assets": sorted(assets, key=lambda entry: entry["asset"])[:LISTED_MAX],
         "outside": outside[:LISTED_MAX],
         "jobs": sorted(jobs)[:LISTED_MAX],
     }

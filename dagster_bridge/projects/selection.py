@@ -72,8 +72,8 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
             checks |= dict.fromkeys(() if function.keys else own, why)
     for key in sorted(left):
         below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
-        for each in sorted(_together(graph, below) & keys - set(left)):
-            left[each] = f"it is made from {key.to_user_string()}"
+        for descendant in sorted(_together(graph, below) & keys - set(left)):
+            left[descendant] = f"it is made from {key.to_user_string()}"
     named = {key.to_user_string(): why for key, why in left.items()}
     rest = keys - set(left)
     if not rest:
@@ -88,9 +88,11 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
 
 def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
     """The functions that make or check any of these assets."""
-    for each in graph.assets_defs:
-        if each.keys & keys or (not each.keys and any(check.asset_key in keys for check in each.check_keys)):
-            yield each
+    for function in graph.assets_defs:
+        if function.keys & keys or (
+            not function.keys and any(check.asset_key in keys for check in function.check_keys)
+        ):
+            yield function
 
 
 def _checks_with(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
@@ -123,9 +125,9 @@ def add_partition(
         all(partition_lacking(each, partition, instance) for each in partitions if each is not None)
         and partition
     ):
-        for each in partitions:
-            if isinstance(each, dg.DynamicPartitionsDefinition) and each.name:
-                instance.add_dynamic_partitions(each.name, [partition])
+        for definition in partitions:
+            if isinstance(definition, dg.DynamicPartitionsDefinition) and definition.name:
+                instance.add_dynamic_partitions(definition.name, [partition])
 
 
 def partition_lacking(

@@ -149,8 +149,8 @@ def _header(seed: Mapping[str, Any]) -> list[str]:
 
 def _columns_in(*metadata: object) -> list[str]:
     """The columns of the first schema that has any."""
-    for said in metadata:
-        schema = said.schema if isinstance(said, dg.TableSchemaMetadataValue) else said
+    for entry in metadata:
+        schema = entry.schema if isinstance(entry, dg.TableSchemaMetadataValue) else entry
         if isinstance(schema, dg.TableSchema) and schema.columns:
             return [column.name for column in schema.columns]
     return []

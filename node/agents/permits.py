@@ -143,7 +143,7 @@ class PermittedCall:
         having = (
             each for each in found if all(each.versions.get(k) == v for k, v in request.versions.items())
         )
-        return sorted(having, key=lambda each: len(each.versions))
+        return sorted(having, key=lambda opening: len(opening.versions))
 
     def _has_reviews(self, request: AgentRequest) -> bool:
         """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
@@ -174,17 +174,17 @@ class PermittedCall:
 
         return await self._voted(await self._in_core(filed), ends)
 
-    async def _voted(self, said: StepAnswer, ends: float | None) -> StepAnswer:
+    async def _voted(self, answer: StepAnswer, ends: float | None) -> StepAnswer:
         """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
-        if not said.intent:
-            return said
-        intent, first_ends = bytes.fromhex(said.intent), trio.current_time() + VOTES_S
+        if not answer.intent:
+            return answer
+        intent, first_ends = bytes.fromhex(answer.intent), trio.current_time() + VOTES_S
         while True:
-            said = await self._in_core(_standing, self.service.core, intent)
-            is_voted = said.outcome == "held" or bool(said.needs or said.causes)
+            answer = await self._in_core(_standing, self.service.core, intent)
+            is_voted = answer.outcome == "held" or bool(answer.needs or answer.causes)
             until = max(ends or 0.0, 0.0 if is_voted else first_ends)
-            if said.outcome not in UNSETTLED or trio.current_time() >= until or said.declined:
-                return said
+            if answer.outcome not in UNSETTLED or trio.current_time() >= until or answer.declined:
+                return answer
             with trio.move_on_after(LOOK_S):
                 await self.service.changed(intent).wait()
 
@@ -210,15 +210,15 @@ def _newest_lists(core: Core, step: StepForm, realm: str) -> list[Slot | None]:
 def _standing(core: Core, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     said, is_stale = decisions.answer(core, intent), False
-    for each, own in together(core, intent) if said.outcome in PERMITTED else ():
-        pursuit = each.requester.pursuit(own)
+    for coalition, own in together(core, intent) if said.outcome in PERMITTED else ():
+        pursuit = coalition.requester.pursuit(own)
         if (
             pursuit is None
             or pursuit.permit is None
-            or filing.wants_asking(each, own)
-            or _is_judged_otherwise(each, pursuit)
+            or filing.wants_asking(coalition, own)
+            or _is_judged_otherwise(coalition, pursuit)
         ):
-            each.ask_again(own)
+            coalition.ask_again(own)
             is_stale = True
     return StepAnswer(said.intent, "defer") if is_stale else said
 

@@ -111,9 +111,9 @@ class Runners:
         try:
             await trio.sleep_forever()
         finally:
-            for each in self._runners.values():
+            for runner in self._runners.values():
                 # A thread may still read its answer.
-                each.program.kill() if each.turn.locked() else each.close()
+                runner.program.kill() if runner.turn.locked() else runner.close()
 
     async def do(self, credential: str, job: Job) -> Done:
         """Have the runner of a credential do a job, after those that it has. A made version is always returned.

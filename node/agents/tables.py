@@ -69,7 +69,7 @@ class Table:
         return [next(iter(each.records.items())) for each in self.versions.values()]
 
     def newest(self) -> tuple[Core, VerifiedRecord[Actuation]]:
-        return max(self.records(), key=lambda each: each[1].header.at)
+        return max(self.records(), key=lambda pair: pair[1].header.at)
 
     def cores(self) -> frozenset[Core]:
         return frozenset(core for each in self.versions.values() for core in each.records)

@@ -153,8 +153,8 @@ class _Call(PermittedCall):
     async def assets(self, wanted: forms.Assets) -> ToolAnswer:
         agent, member = self.agent, self.agent.first.member
         self._for_purpose(wanted.purpose)
-        for each in self.at.service.all():
-            await step_requests.look_around(each)
+        for service in self.at.service.all():
+            await step_requests.look_around(service)
         shown: list[forms.AgentTable] = []
         described: list[Described] = []
         after, size, cut = wanted.after and asset_id(agent.core, wanted.after), 0, False
@@ -266,21 +266,21 @@ class _Call(PermittedCall):
             raise Refused("request_unknown", f"you have made no request {request!r}", 404)
         return found
 
-    def _decided(self, answer: ToolAnswer, said: StepAnswer) -> ToolAnswer:
+    def _decided(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
         """An answer with the outcome and the reasons of a decision."""
         core = self.at.core
-        asked = core.coalitions.holder(bytes.fromhex(said.intent), core).holdings.get(
-            bytes.fromhex(said.intent), Intent
+        asked = core.coalitions.holder(bytes.fromhex(step_answer.intent), core).holdings.get(
+            bytes.fromhex(step_answer.intent), Intent
         )
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
-        outcome = telling.outcome_of(said)
+        outcome = telling.outcome_of(step_answer)
         return replace(
             answer,
             outcome=outcome,
-            because=telling.because(said),
-            needs=telling.needs(self.agent, said, assets),
+            because=telling.because(step_answer),
+            needs=telling.needs(self.agent, step_answer, assets),
             hint=_DECLINED
-            if said.declined
+            if step_answer.declined
             else "call `wait` with this request"
             if outcome == "defer"
             else "",
@@ -378,8 +378,8 @@ class _Call(PermittedCall):
         lists = await self._in_core(self._lists, tables, asset)
 
         async def require_standing(*decided: Permitted, may_have_waited: bool) -> None:
-            for each in decided:
-                await self._require_standing(each, may_have_waited=may_have_waited)
+            for permit in decided:
+                await self._require_standing(permit, may_have_waited=may_have_waited)
             if lists != await self._in_core(self._lists, tables, asset):
                 raise OutdatedError
 
@@ -434,5 +434,5 @@ class _Call(PermittedCall):
         del cleared
         return self._answered(done, tables, "", extract)
 
-    def _answered(self, done: Done, tables: list[Table], asset: str, said: StepAnswer) -> ToolAnswer:
-        return self._decided(telling.result_of(self.agent, done, tables, asset), said)
+    def _answered(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
+        return self._decided(telling.result_of(self.agent, done, tables, asset), answer)

@@ -104,9 +104,9 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
         with trio.move_on_after(PREPARE_S):
             await api_steps.prepare(at.service, form)
         defaults = await at.service.call(api_steps.defaults_of, core, at.surroundings.config)
-        for each, share in (await at.service.call(observed_shares, core, form, defaults)).items():
-            note = at.of(each).observer.note
-            await at.service.call(note, each, share, defaults, at.service.reachable())
+        for coalition, share in (await at.service.call(observed_shares, core, form, defaults)).items():
+            note = at.of(coalition).observer.note
+            await at.service.call(note, coalition, share, defaults, at.service.reachable())
     except StoreError:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
@@ -167,10 +167,10 @@ async def actuate(at: At, form: ActuationForm) -> Response:
     home = at.surroundings.home
 
     def recorded() -> ActuationAnswer:
-        for each in (form, *form.also):
-            if each.subjects:
+        for output in (form, *form.also):
+            if output.subjects:
                 require_kept(
-                    home, each.subjects, periods.index_salts(at.core, home, each.start, each.partition)
+                    home, output.subjects, periods.index_salts(at.core, home, output.start, output.partition)
                 )
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
@@ -276,8 +276,8 @@ async def governed_assets(at: At) -> Response:
 @routes.get("/partner-assets", list_named("PartnerAsset"))
 async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
     """The assets that partners publish. With `out_of_date`, also those whose newest version is out of date."""
-    for each in at.service.all():
-        await api_steps.look_around(each)
+    for service in at.service.all():
+        await api_steps.look_around(service)
     rows = await at.service.call(remembered_partner_assets, at.core, at.surroundings.home)
     answer = json_answer([each for each in rows if out_of_date or not each.out_of_date])
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):

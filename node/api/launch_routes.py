@@ -120,7 +120,7 @@ async def _decided(service: Service, answers: list[StepAnswer], wait_s: float) -
         decided[index] = await wait(service, intent, wait_s)
 
     async with trio.open_nursery() as nursery:
-        for index, said in enumerate(answers):
-            if said.intent and said.outcome in UNSETTLED:
-                nursery.start_soon(settle, index, bytes.fromhex(said.intent))
+        for index, answer in enumerate(answers):
+            if answer.intent and answer.outcome in UNSETTLED:
+                nursery.start_soon(settle, index, bytes.fromhex(answer.intent))
     return decided

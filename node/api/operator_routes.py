@@ -87,7 +87,7 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
     knowing = await at.service.call(cores_knowing, at.core, form.name) if at.service.beside else []
     if form.outcome == "failed" and knowing and COALITION not in request.headers:
-        at = at.of(min(knowing, key=lambda each: not each.is_alone))
+        at = at.of(min(knowing, key=lambda core: not core.is_alone))
     else:
         at = await at.meant(request, form.name)
     return await at.answer(reports.verify_version, at.core, form)

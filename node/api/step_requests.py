@@ -84,10 +84,10 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     with trio.move_on_after(wait_s):
         async with trio.open_nursery() as nursery:
 
-            async def follow(each: Service, own: bytes) -> None:
+            async def follow(coalition: Service, own: bytes) -> None:
                 # With several intents, time changes the answer, too.
                 slice_s = wait_s if len(intents) == 1 else LOOK_EVERY_S
-                while not await each.wait_for(own, lambda: _is_final(answer()), slice_s):
+                while not await coalition.wait_for(own, lambda: _is_final(answer()), slice_s):
                     pass
                 nursery.cancel_scope.cancel()
 
@@ -104,8 +104,8 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     version counts, or the sidecar beside the bytes.
     """
     core = service.core
-    for each in service.all() if not form.intent else ():
-        await fetch_heads(each, await service.call(_read_slots, each.core, form))
+    for coalition in service.all() if not form.intent else ():
+        await fetch_heads(coalition, await service.call(_read_slots, coalition.core, form))
     answer = await service.call(reads.read, core, form)
     hint = "" if answer.admitted else drafts.observed_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
@@ -133,11 +133,11 @@ async def prepare(service: Service, *forms: StepForm) -> None:
     wanted = await service.call(
         lambda: [(_partner_inputs(each.core, forms), _is_attested_in(each.core, forms)) for each in services]
     )
-    for each, (slots, attests) in zip(services, wanted, strict=True):
+    for coalition, (slots, attests) in zip(services, wanted, strict=True):
         if slots:
-            await fetch_heads(each, slots)
+            await fetch_heads(coalition, slots)
         if attests:
-            await recent_challenges(each)
+            await recent_challenges(coalition)
 
 
 async def _hear_witnesses(service: Service) -> None:
@@ -268,7 +268,7 @@ async def challenges_of(
 
             for member in sorted(service.connected() & epoch.members.keys() - {core.identity.member}):
                 nursery.start_soon(service.unharmed, member, partial(ask, member))
-    return sorted(found, key=lambda each: each.id)
+    return sorted(found, key=lambda challenge: challenge.id)
 
 
 async def recent_challenges(service: Service) -> list[bytes]:

@@ -44,7 +44,7 @@ class Bundler:
         commits = {each.id: each for each in store.governance("commit")}
         states = chain(tuple(e.signed() for e in self._epochs), (c.signed() for c in commits.values()))
         self._commits = {each.id: commits[each.id] for state in states for each in state.commits}
-        rules = sorted(store.governance("policy", "taxonomy"), key=lambda each: each.id)
+        rules = sorted(store.governance("policy", "taxonomy"), key=lambda record: record.id)
         past.learn(self._epochs, (*rules, *self._commits.values()))
 
     def bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], Held]]:

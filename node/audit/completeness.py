@@ -69,7 +69,7 @@ class Prunings:
         )
         self._left = sorted([number_in(each, "position"), number_in(each, "records")] for each in said)
 
-    def miss(self, place: int, record: bytes, found: Coverage, *, is_named: bool = True) -> bool:
+    def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
         """Count a missing record, in the order of the log. Returns whether a pruning covers it.
 
         Args:
@@ -79,9 +79,11 @@ class Prunings:
         if covering := next((each for each in reaching if each[1]), None):
             covering[1] -= 1
         elif reaching:
-            found.add(f"More records are missing than prunings have removed. One of them is {record.hex()}.")
+            coverage.add(
+                f"More records are missing than prunings have removed. One of them is {record.hex()}."
+            )
         elif is_named:
-            found.add(
+            coverage.add(
                 f"Record {record.hex()}, number {place} of the log, is missing. No signed pruning covers it."
             )
         return covering is not None
@@ -200,12 +202,10 @@ class _Reading:
 
     def _read_two_histories(self) -> None:
         verdict = self.verdict
-        for each in (one for one in self._held.values() if one.header.kind == "misbehaviour"):
-            if shown := with_two_histories(each.body, self.keys.certificates):
+        for proof in (one for one in self._held.values() if one.header.kind == "misbehaviour"):
+            if shown := with_two_histories(proof.body, self.keys.certificates):
                 verdict.two_histories.append(shown.checkpoint.origin)
-                text = (
-                    f"{each.header.named(each.id)} proves two histories of the log {shown.checkpoint.origin}."
-                )
+                text = f"{proof.header.named(proof.id)} proves two histories of the log {shown.checkpoint.origin}."
                 text = text[0].upper() + text[1:]
                 if shown.certificate in self.keys.own:
                     verdict.doubt(text, "enforced", "whole", "witnessed")
@@ -219,7 +219,7 @@ class _Reading:
         wanted, latest, asked = set(self._places.values()), 0, dict[int, int]()
         last = max(wanted, default=0)
         for place, _, header in takewhile(
-            lambda each: each[0] <= last, headers_of(self._folder, self.stated)
+            lambda entry: entry[0] <= last, headers_of(self._folder, self.stated)
         ):
             if place in wanted:
                 asked[place] = latest
@@ -282,7 +282,7 @@ class _Reading:
 
 def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]) -> None:
     """Add the records that state a time well before that of a mark which lacks them."""
-    stated, ordered = audit.log or Stated(), sorted(marks, key=lambda each: each.place)
+    stated, ordered = audit.log or Stated(), sorted(marks, key=lambda mark: mark.place)
     places, latest = [each.place for each in ordered], [0, *accumulate((each.at for each in ordered), max)]
     controls = (each for each in verdict.records.values() if each.header.kind == "observation")
     keys = {
@@ -303,8 +303,8 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
             # A record that was pruned and fetched again is a leaf twice. Its first place counts.
             sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", ids_of(folder, stated))
         verdict.late, verdict.late_count, verdict.own_late_count = [], 0, 0
-        for (said,) in sets.execute("SELECT said FROM late ORDER BY place"):
-            late = msgspec.json.decode(said, type=Late)
+        for (encoded,) in sets.execute("SELECT said FROM late ORDER BY place"):
+            late = msgspec.json.decode(encoded, type=Late)
             verdict.late_count += 1
             verdict.own_late_count += late.own
             verdict.late += [late][: NAMED_MAX - len(verdict.late)]

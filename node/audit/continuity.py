@@ -169,11 +169,11 @@ def _cause(
     begins = (
         e for i, e in verdict.records.items() if i not in seen.records and e.header.kind == "observation"
     )
-    for said in (each.body.parameters for each in begins if each.body.claim == "log_begins"):
-        backup, restored = number_in(said, "backup"), number_in(said, "restored")
+    for parameters in (each.body.parameters for each in begins if each.body.claim == "log_begins"):
+        backup, restored = number_in(parameters, "backup"), number_in(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
             return f"A signed restore explains the loss: at {date_of(restored)}, to its state of {date_of(backup)}."
-        if said.get("cause") == "lost" and new is None:
+        if parameters.get("cause") == "lost" and new is None:
             return "The node has signed that its store was lost."
     losses = (e.body for e in verdict.records.values() if e.header.kind == "observation")
     if any(each.claim == "records_lost" and each.parameters.get("log") == old.origin for each in losses):

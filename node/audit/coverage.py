@@ -84,7 +84,7 @@ def _described(store: History, record: Stored | None) -> str:
     return f"its {record.header.kind.replace('_', ' ')} of {date_of(record.header.at)}{about}"
 
 
-def check_votes(found: Coverage, members: Collection[str], ask: AskVotes, since: int, before: int) -> None:
+def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, since: int, before: int) -> None:
     """Add the intents on which other members voted in a period, and that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
     for member in members:
@@ -92,20 +92,20 @@ def check_votes(found: Coverage, members: Collection[str], ask: AskVotes, since:
         for _ in range(PAGES_MAX):
             said = ask(member, since, before, place)
             place, counted = said["next"], counted + said["votes"]
-            for each in said["missing"]:
-                missing.setdefault(each["intent"], (each, []))[1].append(member)
+            for intent in said["missing"]:
+                missing.setdefault(intent["intent"], (intent, []))[1].append(member)
             if said["problem"]:
-                found.unasked[member] = said["problem"]
+                coverage.unasked[member] = said["problem"]
             if not place:
                 break
-        if counted or member not in found.unasked:
-            found.votes[member] = counted
-    for each, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
-        found.add(
-            f"The store lacks intent {each['intent']} of {each['member']}, from {date_of(each['at'])}: to make"
-            f" {', '.join(map(assets_as_written, each['assets']))} for the purpose {each['purpose']}."
+        if counted or member not in coverage.unasked:
+            coverage.votes[member] = counted
+    for intent, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
+        coverage.add(
+            f"The store lacks intent {intent['intent']} of {intent['member']}, from {date_of(intent['at'])}: to make"
+            f" {', '.join(map(assets_as_written, intent['assets']))} for the purpose {intent['purpose']}."
             f" Voted on by {', '.join(dict.fromkeys(voters))}."
-            + (" This node may have been offline then." if each["member"] in members else "")
+            + (" This node may have been offline then." if intent["member"] in members else "")
         )
 
 

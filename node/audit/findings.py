@@ -172,9 +172,9 @@ class Findings:
         if ask is None:
             return
         held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
-        for each in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
-            asset, signers = assets_as_written(each["asset"]), " ".join(each["signers"])
-            yield f"{each['name']} ({each['coalition'][:16]}) in {asset}: {signers}"
+        for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
+            asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
+            yield f"{row['name']} ({row['coalition'][:16]}) in {asset}: {signers}"
 
     def _above(self, authority: bytes | None) -> list[Finding]:
         if authority is None:
@@ -199,27 +199,29 @@ class Findings:
         return self._of_record[record.id]
 
     def _weighed(self, record: Stored) -> Iterator[Finding]:
-        for said in self._against(record.id):
-            adverse, target = self._verified(said), self._verified(record)
+        for objection in self._against(record.id):
+            adverse, target = self._verified(objection), self._verified(record)
             if adverse is None or target is None:
                 continue
-            kind = said.header.kind
+            kind = objection.header.kind
             # Nodes store a proof by any other rule unchecked, whatever its header names.
-            if (kind == "misbehaviour" and said.body.rule in RULES) or takes_back(
+            if (kind == "misbehaviour" and objection.body.rule in RULES) or takes_back(
                 adverse, target, self._links, None
             ):
-                yield Finding(said, record, _BY_KIND[kind], (said.id,))
+                yield Finding(objection, record, _BY_KIND[kind], (objection.id,))
             elif kind == "actuation":
                 if target.header.kind == kind and adverse.member == target.member:
-                    yield Finding(said, record, str(said.header.outcome), (said.id,))
+                    yield Finding(objection, record, str(objection.header.outcome), (objection.id,))
             elif is_report(adverse) and target.header.kind in _REPORTED:
                 rules = self._rules_that_count(adverse, target)
-                what = "marked" if is_mark(adverse, target) else str(said.header.outcome)
+                what = "marked" if is_mark(adverse, target) else str(objection.header.outcome)
                 what = (
-                    OUT_OF_DATE if target.header.kind == "actuation" and says_out_of_date(said.body) else what
+                    OUT_OF_DATE
+                    if target.header.kind == "actuation" and says_out_of_date(objection.body)
+                    else what
                 )
                 if rules:
-                    yield Finding(said, record, what, (said.id, *(each.id for each in rules)))
+                    yield Finding(objection, record, what, (objection.id, *(each.id for each in rules)))
 
     def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[Stored]:
         """The taxonomy and policies of the newest epoch if a report counts under them; otherwise empty."""

@@ -56,7 +56,8 @@ def _revocations(record: Stored, matter: Matter) -> list[Stored]:
 class _FirstRequest(Request):
     def rows(self) -> Iterator[Row]:
         ordered = sorted(
-            self.decisions, key=lambda each: (each.header.kind == "permit", each.header.at, each.id)
+            self.decisions,
+            key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
         )
         permits = [each for each in ordered if each.header.kind == "permit"]
         claiming = {claim.index: each for each in permits for claim in each.body.claims}
@@ -74,7 +75,7 @@ class _FirstRequest(Request):
     def _add_last_answers(self, row: Row, decision: Stored | None) -> None:
         relied = self.relied(decision)
         approved, declined = set[str](), dict[str, str]()
-        for word in sorted(self.words, key=lambda each: (each.header.at, each.id)):
+        for word in sorted(self.words, key=lambda answer: (answer.header.at, answer.id)):
             who, stands = self.past.approver(word), not _revocations(word, self.matter)
             if word.body.claim == DECLINED and stands:
                 declined[who] = self.reason(word)

@@ -76,8 +76,8 @@ def new_folder(out: Path) -> Generator[Path, None, None]:
             draft.rename(place)
         else:
             # The folder may be mounted, or be the current one.
-            for each in sorted(draft.iterdir(), key=lambda each: each.name == STATEMENT):
-                shutil.move(each, place)
+            for path in sorted(draft.iterdir(), key=lambda path: path.name == STATEMENT):
+                shutil.move(path, place)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
 

@@ -179,7 +179,7 @@ def bounds(marks: Sequence[Mark], since: int, before: int, total: int) -> tuple[
     """
     inside = min((each.place for each in marks if each.at >= since - LATE_S), default=total)
     early = (each for each in marks if each.at < since - LATE_S and each.place <= inside)
-    begin = max(early, key=lambda each: (each.witness is not None, each.place), default=Mark(0, 0))
+    begin = max(early, key=lambda mark: (mark.witness is not None, mark.place), default=Mark(0, 0))
     after = [each for each in marks if each.witness] or marks
     return begin, min([total, *(each.place for each in after if each.at >= before + LATE_S)])
 

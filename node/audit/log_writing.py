@@ -220,17 +220,19 @@ class LogWriter:
             nodes, controls = {each.id for each in self._certificates}, controls_among(records, given.past)
             records = [*controls, *(each for each in records if _names_nobody(each, nodes))]
         targets = {each.id for each in (*self._certificates, *records)}
-        for each in records:
-            if each.header.kind in TAKING_BACK and question.since <= each.header.at < question.before:
+        for record in records:
+            if record.header.kind in TAKING_BACK and question.since <= record.header.at < question.before:
                 # The timeline leaves out withdrawn intents. It has to see one only if its organization's key signed.
-                about = filter(None, map(given.store.find, each.header.subject))
-                targets |= {one.id for one in about if one.header.kind != "intent" or each.authority is None}
+                about = filter(None, map(given.store.find, record.header.subject))
+                targets |= {
+                    one.id for one in about if one.header.kind != "intent" or record.authority is None
+                }
         for part, held in given.bundler.bundles(sorted(targets)):
             stated.bundles.append(f"log/{len(stated.bundles) + 1}.bundle")
             (folder / stated.bundles[-1]).write_bytes(given.bundler.encoded(part, held))
-        for each in records:
-            if each.id in given.bundler.unproved:
-                self._found.add(f"The store lacks the authority for {each.header.named(each.id)}.")
+        for record in records:
+            if record.id in given.bundler.unproved:
+                self._found.add(f"The store lacks the authority for {record.header.named(record.id)}.")
 
 
 def _names_nobody(record: Stored, certificates: set[bytes]) -> bool:

@@ -28,9 +28,9 @@ _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 def by_subject(records: Iterable[Stored]) -> About:
     """Return a function that finds those of some records whose header names a subject."""
     found: dict[bytes, list[Stored]] = {}
-    for each in records:
-        for subject in each.header.subject:
-            found.setdefault(subject, []).append(each)
+    for record in records:
+        for subject in record.header.subject:
+            found.setdefault(subject, []).append(record)
     return lambda subject: found.get(subject, ())
 
 
@@ -50,21 +50,21 @@ def request(intent: Stored, about: About, against: About, find: Find) -> Matter:
         against: finds the adverse records about a record.
     """
     member, found, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
-    for each in about(intent.id):
-        kind, body = each.header.kind, each.body
+    for record in about(intent.id):
+        kind, body = record.header.kind, record.body
         if kind == "vote" and body.intent == intent.id:
-            votes.append(each)
-        elif kind in ("permit", "refusal") and (each.header.member, body.intent) == (member, intent.id):
+            votes.append(record)
+        elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
             decided.append(body.t)
-            made = [one for one in about(each.id) if _is_version(one) and one.header.member == member]
+            made = [one for one in about(record.id) if _is_version(one) and one.header.member == member]
             back = [one for version in made for one in against(version.id) if one.header.kind == "actuation"]
-            found += (each, *made, *(one for one in back if one.header.member == member))
-        elif kind == "observation" and is_answer(each):
-            found += (each, *_revocations(each, against))
+            found += (record, *made, *(one for one in back if one.header.member == member))
+        elif kind == "observation" and is_answer(record):
+            found += (record, *_revocations(record, against))
     if decided:
         last = max(decided)
         votes = [each for each in votes if each.body.t > last and _was_asked(each, intent, find)]
-    newest = {each.header.member: each for each in sorted(votes, key=lambda each: (each.body.t, each.id))}
+    newest = {each.header.member: each for each in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
     if newest or not decided:
         found += (*newest.values(), *_revocations(intent, against))
     return Matter(intent, found)
@@ -88,22 +88,27 @@ def _revocations(record: Stored, against: About) -> list[Stored]:
     return [each for each in against(record.id) if each.header.kind == "revocation"]
 
 
-def copy(said: Stored, version: Stored | None, against: About, find: Find) -> Matter:
+def copy(observation: Stored, version: Stored | None, against: About, find: Find) -> Matter:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
     fits = (
         version is not None
         and _is_version(version)
-        and named_by(said) in (version.id, subject_of(version.body.asset))
+        and named_by(observation) in (version.id, subject_of(version.body.asset))
     )
-    named = (find(id_of(text)) for text in approvals_named(said.body))
-    wanted = (RELEASED_TO, "approved", said.header.subject)
+    named = (find(id_of(text)) for text in approvals_named(observation.body))
+    wanted = (RELEASED_TO, "approved", observation.header.subject)
     approvals = (
         e
         for e in named
         if e and is_about_copies(e) and (e.body.claim, e.header.outcome, e.header.subject) == wanted
     )
     return Matter(
-        said, [*([version] if version is not None and fits else []), *approvals, *_revocations(said, against)]
+        observation,
+        [
+            *([version] if version is not None and fits else []),
+            *approvals,
+            *_revocations(observation, against),
+        ],
     )
 
 
@@ -121,17 +126,17 @@ def is_about_copies(record: Stored) -> bool:
     return is_claimed and bool(record.header.subject)
 
 
-def can_know(said: Stored, version: Stored | None, find: Find) -> bool:
+def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
     """False for a look, a kept copy or a deletion by somebody who cannot have seen it. Anybody can sign that."""
-    if said.body.claim not in NEED_VERSION:
+    if observation.body.claim not in NEED_VERSION:
         return True
     if version is None or not _is_version(version):
         return False
-    is_own = (named_by(said), said.header.member) == (version.id, version.header.member)
-    above = find(said.authority) if said.authority is not None else None
+    is_own = (named_by(observation), observation.header.member) == (version.id, version.header.member)
+    above = find(observation.authority) if observation.authority is not None else None
     # A person signs a look, and the writer's node says that it has kept or deleted a version.
     return is_own and (above is not None and isinstance(above.body, Credential)) == (
-        said.body.claim == LOOKED
+        observation.body.claim == LOOKED
     )
 
 
@@ -178,12 +183,12 @@ def _times(matter: Matter, store: History) -> Iterator[int]:
     return (each.header.at for each in (*matter.about, *votes) if each.header.kind in _EVENTS)
 
 
-def _version_at(find: Find, newest: bytes, said: Stored) -> Stored | None:
+def _version_at(find: Find, newest: bytes, observation: Stored) -> Stored | None:
     """The version that was the newest when somebody agreed to copies, or else the first one that is held."""
     version = find(newest)
     if version is None or not _is_version(version):
         return None
-    while version.header.at > said.header.at and version.body.previous is not None:
+    while version.header.at > observation.header.at and version.body.previous is not None:
         earlier = find(version.body.previous)
         if earlier is None or not _is_version(earlier):
             break

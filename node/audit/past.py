@@ -50,11 +50,11 @@ class Past:
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
         self._sentences.clear()
-        for each in records:
-            if each.header.kind in ("policy", "taxonomy"):
-                self.governing.setdefault((each.header.kind, sha256(each.parts[2])), each)
-            elif each.header.kind == "commit":
-                self._commits[each.id] = each
+        for record in records:
+            if record.header.kind in ("policy", "taxonomy"):
+                self.governing.setdefault((record.header.kind, sha256(record.parts[2])), record)
+            elif record.header.kind == "commit":
+                self._commits[record.id] = record
 
     def newest_epoch(self) -> EpochState:
         return self._chained()[-1]

@@ -88,13 +88,13 @@ class Matter:
             self.proofs.setdefault(row.asset, set()).update(i for each in found for i in each.proof)
 
 
-def named_by(said: Stored) -> bytes:
+def named_by(observation: Stored) -> bytes:
     """The id of the version that a statement is about, or else its subject."""
-    if said.body.claim == DELETED:
+    if observation.body.claim == DELETED:
         with suppress(ValueError):
-            version = bytes.fromhex(str(said.body.parameters.get("version")))
-            return version if said.header.subject == (deletion_subject(version),) else b""
-    return said.header.subject[0]
+            version = bytes.fromhex(str(observation.body.parameters.get("version")))
+            return version if observation.header.subject == (deletion_subject(version),) else b""
+    return observation.header.subject[0]
 
 
 def in_order(texts: Iterable[str]) -> Texts:
@@ -138,17 +138,19 @@ class Request:
     def __init__(self, matter: Matter, past: Past, findings: Findings) -> None:
         self.matter, self.intent, self.past, self.findings = matter, matter.root, past, findings
         by_kind: dict[str, list[Stored]] = {}
-        for each in sorted(matter.about, key=lambda each: (each.header.at, each.id)):
-            by_kind.setdefault(each.header.kind, []).append(each)
+        for record in sorted(matter.about, key=lambda record: (record.header.at, record.id)):
+            by_kind.setdefault(record.header.kind, []).append(record)
         decisions = (*by_kind.get("refusal", ()), *by_kind.get("permit", ()))
-        self.decisions = sorted(decisions, key=lambda each: (each.body.t, each.header.at, each.id))
+        self.decisions = sorted(
+            decisions, key=lambda decision: (decision.body.t, decision.header.at, decision.id)
+        )
         self.votes = by_kind.get("vote", [])
         words = filter(past.approver, by_kind.get("observation", ()))
         # Within one second, an approval comes after a decline.
-        self.words = sorted(words, key=lambda each: (each.header.at, _is_approval(each)))
+        self.words = sorted(words, key=lambda answer: (answer.header.at, _is_approval(answer)))
         self._results: dict[str, list[Stored]] = {}
-        for each in by_kind.get("actuation", ()):
-            self._results.setdefault(each.body.asset, []).append(each)
+        for record in by_kind.get("actuation", ()):
+            self._results.setdefault(record.body.asset, []).append(record)
         self._claims = {(each.id, c.index): c for each in by_kind.get("permit", ()) for c in each.body.claims}
         self._cast: dict[bytes, list[Stored]] = {}
         self._code: dict[bytes, list[Counted]] = {}
@@ -161,8 +163,8 @@ class Request:
         declines = self._standing_declines() if answers else []
         for index, group in enumerate(self.intent.body.classes):
             under: dict[bytes, list[Stored]] = {}
-            for each in self.results_of(group):
-                under.setdefault(each.body.permit, []).append(each)
+            for version in self.results_of(group):
+                under.setdefault(version.body.permit, []).append(version)
             # A node narrows a permit to what its other coalitions permit. Both records are one decision.
             rows = [
                 self._decided(index, group, each, under.get(each.id, []))
@@ -404,8 +406,8 @@ class Request:
 
     def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
-        for each in group.all_inputs():
-            made = self.past.find(each)
+        for version in group.all_inputs():
+            made = self.past.find(version)
             if made is None or not isinstance(made.body, Actuation):
                 names.add("a version that is not held")
                 continue

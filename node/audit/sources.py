@@ -47,20 +47,20 @@ class Sources:
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
-    def cover(self, found: Coverage, since: int, before: int, pruned: int, told: Told) -> None:
+    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, told: Told) -> None:
         """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
         epochs = list(self.past.epochs.values())
         members = [{each.id for each in epoch.members} for epoch in epochs]
         has_others, has_partners = self.hand.home.has_several, any(each != {own} for each in members)
-        found.uncovered = uncovered(self.store, since, has_others=has_others, has_partners=has_partners)
-        found.uncovered += undone(self.hand.home, since)
+        coverage.uncovered = uncovered(self.store, since, has_others=has_others, has_partners=has_partners)
+        coverage.uncovered += undone(self.hand.home, since)
         joined = next((number for number, each in enumerate(members) if own in each), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
         # An epoch holds from its draft at the earliest.
         first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
-            found.unasked[member] = "it has left the coalition"
+            coverage.unasked[member] = "it has left the coalition"
 
         def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
             told(f"asking {member} for its votes", 0, 0)
@@ -74,7 +74,7 @@ class Sources:
                     "problem": "this organization's node does not answer",
                 }
 
-        check_votes(found, sorted(members[-1] - {own}), ask, since, before)
+        check_votes(coverage, sorted(members[-1] - {own}), ask, since, before)
 
     def sign(self, folder: Path, statement: Statement) -> None:
         """Add the roots to a folder, and sign it with the node's key.

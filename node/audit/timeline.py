@@ -113,13 +113,13 @@ def timeline_of(
     begun = min((each.header.at for each in controls), default=0)
     places |= {each.id.hex(): -1 for each in records if each.id in past.epochs and each.header.at < begun}
     shown = [each for each in events if since <= each.at < before]
-    for each in _of_rules(records, past):
-        arrival = arrivals.get(each.record, Arrival())
+    for event in _of_rules(records, past):
+        arrival = arrivals.get(event.record, Arrival())
         # Rules that were drafted before the period may have come into force in it.
-        may_arrive = max(each.at, arrival.lacked) < before and since <= (arrival.held or before)
-        if may_arrive or since <= each.at < before:
-            shown.append(msgspec.structs.replace(each, text=f"{each.text} {_arrived(arrival, each.at)}"))
-    return Timeline(sorted(shown, key=lambda each: places[each.record]), observed + lacking)
+        may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
+        if may_arrive or since <= event.at < before:
+            shown.append(msgspec.structs.replace(event, text=f"{event.text} {_arrived(arrival, event.at)}"))
+    return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
 
 
 def _arrived(arrival: Arrival, signed: int) -> str:
@@ -145,17 +145,19 @@ def is_control(record: Stored, past: Past) -> bool:
 
 
 def _of_log(controls: Sequence[Stored]) -> Iterator[Event]:
-    for each in controls:
-        claim, said = each.body.claim, each.body.parameters
+    for control in controls:
+        claim, said = control.body.claim, control.body.parameters
         if claim == "log_begins":
-            yield _event(each, claim, _BEGINS.get(said.get("cause"), _BEGINS["start"]))
+            yield _event(control, claim, _BEGINS.get(said.get("cause"), _BEGINS["start"]))
         if number_in(said, "restored"):
-            yield _event(each, "restore", _restored(each))
+            yield _event(control, "restore", _restored(control))
         if claim == "records_lost":
-            yield _event(each, claim, _lost(each))
+            yield _event(control, claim, _lost(control))
         if claim == "pruned":
             count, limit = number_in(said, "records"), date_of(number_in(said, "before"))
-            yield _event(each, claim, f"Records from before {limit} were pruned, {count} of them in the log.")
+            yield _event(
+                control, claim, f"Records from before {limit} were pruned, {count} of them in the log."
+            )
 
 
 def _restored(record: Stored) -> str:
@@ -174,20 +176,20 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
     # By log: the last time up to which it is known to be whole, and the beginning of the next log.
     ends: dict[object, tuple[int, int]] = {}
     log, last = None, 0
-    for each in controls:
-        claim, said, at = each.body.claim, each.body.parameters, each.header.at
+    for control in controls:
+        claim, said, at = control.body.claim, control.body.parameters, control.header.at
         pruned = max(pruned, number_in(said, "before" if claim == "pruned" else "pruned"))
         if said.get("earlier"):
             text = f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets."
             yield 0, at, Doubt(text, ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(said.get("log"), (0, max(at, last))), Doubt(_lost(each))
+            yield *ends.get(said.get("log"), (0, max(at, last))), Doubt(_lost(control))
         if claim == "log_begins":
             backup, restored = number_in(said, "backup"), number_in(said, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = said.get("log"), date_of(at)
             if restored:
-                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restored(each))
+                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restored(control))
             if said.get("cause") == "lost":
                 yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
             if said.get("cause") == "upgrade":
@@ -235,48 +237,48 @@ def _assets(mode: AuditMode) -> str:
 
 def _of_rules(records: Sequence[Stored], past: Past) -> Iterator[Event]:
     owners: dict[str, object] = {}
-    for each in records:
-        body = each.body
-        if each.header.kind == "owner_policy":
+    for record in records:
+        body = record.body
+        if record.header.kind == "owner_policy":
             # An organization signs its policy again after a change of its key.
             said = (body.consents, body.rules)
-            if owners.get(each.member) != said:
-                yield _event(each, "rules", f"{each.member} signed its owner's policy.")
-            owners[each.member] = said
-        elif each.id in past.epochs:
+            if owners.get(record.member) != said:
+                yield _event(record, "rules", f"{record.member} signed its owner's policy.")
+            owners[record.member] = said
+        elif record.id in past.epochs:
             previous, version = (
                 past.epochs.get(body.previous),
-                f"Configuration version {past.number(each.id)} was drafted. It",
+                f"Configuration version {past.number(record.id)} was drafted. It",
             )
             now, then = (
                 {str(one.id) for one in (epoch.members if epoch else ())} for epoch in (body, previous)
             )
             moves = (("adds", now - then), ("removes", then - now))
             if words := " and ".join(f"{verb} {', '.join(sorted(who))}" for verb, who in moves if who):
-                yield _event(each, "members", f"{version} {words}.")
+                yield _event(record, "members", f"{version} {words}.")
             keys = {one.id: one.keys for one in (previous.members if previous else ())}
             if who := [one.id for one in body.members if keys.get(one.id, one.keys) != one.keys]:
-                yield _event(each, "members", f"{version} changes the keys of {', '.join(who)}.")
+                yield _event(record, "members", f"{version} changes the keys of {', '.join(who)}.")
             if previous is not None and previous.governing() != body.governing():
-                yield _event(each, "rules", f"{version} changes the rules.")
+                yield _event(record, "rules", f"{version} changes the rules.")
 
 
 def _taken_back(records: Sequence[Stored], past: Past, since: int, before: int) -> Iterator[Event]:
     against: defaultdict[bytes, list[Stored]] = defaultdict(list)
-    for each in records:
-        if each.header.kind in TAKING_BACK and since <= each.header.at < before:
-            for subject in each.header.subject:
-                against[subject].append(each)
+    for record in records:
+        if record.header.kind in TAKING_BACK and since <= record.header.at < before:
+            for subject in record.header.subject:
+                against[subject].append(record)
     findings = Findings(past, lambda subject: against.get(subject, ()))
-    for subject, said in against.items():
+    for subject, adverse in against.items():
         target = past.find(subject)
         if target is None:
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
-            for each in (one for one in said if one.authority is None):
-                kind = with_article(each.header.kind)
-                text = f"{each.member} signed {kind} of {subject.hex()[:16]}, which the node lacks."
-                yield _event(each, each.header.kind, text)
+            for record in (one for one in adverse if one.authority is None):
+                kind = with_article(record.header.kind)
+                text = f"{record.member} signed {kind} of {subject.hex()[:16]}, which the node lacks."
+                yield _event(record, record.header.kind, text)
         elif target.header.kind != "intent":
-            for found in (one for one in findings.behind([target], 0) if one.target.id == subject):
-                text = found.sentence(past).removeprefix("Found since: ")
-                yield _event(found.said, found.said.header.kind, text[0].upper() + text[1:])
+            for finding in (one for one in findings.behind([target], 0) if one.target.id == subject):
+                text = finding.sentence(past).removeprefix("Found since: ")
+                yield _event(finding.said, finding.said.header.kind, text[0].upper() + text[1:])

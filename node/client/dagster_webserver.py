@@ -268,9 +268,9 @@ class Webserver:
             return {}
         job = _job(wanted.place)
         said = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
-        for each in self._read(said, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
+        for asset in self._read(said, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
             # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
-            names = [dimension.name for dimension in each.partitionKeysByDimension]
+            names = [dimension.name for dimension in asset.partitionKeysByDimension]
             if len(names) > 1 and len(names) == len(keys):
                 return {f"{PARTITION_TAG}/{name}": key for name, key in zip(names, keys, strict=True)}
         return {}
@@ -303,12 +303,12 @@ class Webserver:
             raise OrchestratorError(f"{self.url}: {_message(said)}")
         return cast("dict[str, Any]", found)
 
-    def _read(self, said: object, form: type[_T], otherwise: str) -> _T:
+    def _read(self, answer: object, form: type[_T], otherwise: str) -> _T:
         """An answer as a value of the expected type."""
         try:
-            return msgspec.convert(said, form)
+            return msgspec.convert(answer, form)
         except (msgspec.ValidationError, RecursionError) as exc:
-            raise OrchestratorError(f"{self.url} {otherwise}: {_message(said)}") from exc
+            raise OrchestratorError(f"{self.url} {otherwise}: {_message(answer)}") from exc
 
     def _post(self, body: bytes) -> bytes:
         parts = urllib.parse.urlsplit(self.url)
@@ -399,11 +399,11 @@ def _words_of(page: bytes) -> str:
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 3]}..."
 
 
-def _message(said: object) -> str:
+def _message(answer: object) -> str:
     """The message of a Dagster error, without its stack."""
-    if not isinstance(said, dict):
+    if not isinstance(answer, dict):
         return "no reason given"
-    fields = cast("dict[str, object]", said)
+    fields = cast("dict[str, object]", answer)
     listed = fields.get("errors")
     if isinstance(listed, list) and listed:
         return "; ".join(_message(each) for each in cast("list[object]", listed)[:4])

@@ -80,9 +80,9 @@ def list_term(code: str, name: object) -> str:
     return f"{code} {name}"
 
 
-def without_lists(found: Iterable[Replaced]) -> list[Replaced]:
+def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
     """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
-    return [replace(each, lists=()) for each in found]
+    return [replace(each, lists=()) for each in replacements]
 
 
 def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
@@ -99,41 +99,41 @@ def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]
     }
 
 
-def pseudonyms_in(found: Iterable[Replaced], column: str) -> list[Replaced]:
+def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
     """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
     inputs = defaultdict[str, list[Replaced]](list)
-    for each in found:
-        if each.code == PSEUDONYM:
-            inputs[each.via].append(each)
+    for replacement in replacements:
+        if replacement.code == PSEUDONYM:
+            inputs[replacement.via].append(replacement)
     name = column.casefold()
     return [one for some in inputs.values() for one in [e for e in some if e.column == name] or some]
 
 
-def after(found: Collection[Replaced], new: Replaced) -> set[Replaced]:
+def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
     """The replacements in a table after one more."""
-    before = {each for each in found if each.code == PSEUDONYM and each.column == new.column}
+    before = {each for each in replacements if each.code == PSEUDONYM and each.column == new.column}
     if new.code != PSEUDONYM:
-        return {*found, new} - before
-    same = (replace(each, over=()).joins(new) for each in pseudonyms_in(found, new.column))
+        return {*replacements, new} - before
+    same = (replace(each, over=()).joins(new) for each in pseudonyms_in(replacements, new.column))
     if not before:
-        return {*found, new}
+        return {*replacements, new}
     if all(same):
         # Pseudonyms of this key stay as they are.
-        return {*found, *(replace(new, over=each.over) for each in before)}
+        return {*replacements, *(replace(new, over=each.over) for each in before)}
     again = (
         replace(
             each, kind=new.kind, keys=new.keys, over=tuple(sorted({*each.keys, *each.over})), stays=new.stays
         )
         for each in before
     )
-    return {*(set(found) - before), *again}
+    return {*(set(replacements) - before), *again}
 
 
-def _unjoined(found: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
+def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
     inputs = defaultdict[str, list[Replaced]](list)
-    for each in sorted({replace(each, lists=()) for each in found if each.code == PSEUDONYM}):
-        inputs[each.via].append(each)
+    for replacement in sorted({replace(each, lists=()) for each in replacements if each.code == PSEUDONYM}):
+        inputs[replacement.via].append(replacement)
     for some in inputs.values():
         # The partitions of one table.
         pairs = (pair for pair in combinations(some, 2) if pair[0].column == pair[1].column)
@@ -153,14 +153,14 @@ def _are_one(one: Replaced, other: Replaced) -> bool:
     return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
 
 
-def keys_compared(found: Collection[Replaced], *, is_step: bool = False) -> tuple[str, str]:
+def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) -> tuple[str, str]:
     """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
 
     Args:
         is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
     """
     warning = ""
-    for one, other, is_meant in _unjoined(found):
+    for one, other, is_meant in _unjoined(replacements):
         names = " and ".join(dict.fromkeys((one.via, other.via)))
         if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
             where = names if one.via != other.via else f"the rows of {names}"

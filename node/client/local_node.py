@@ -265,9 +265,9 @@ def local_node_for(code: Path) -> LocalNode:
     roots = (i for mark in marks for i, each in enumerate(above) if (each / mark).exists())
     # Folders further up may belong to somebody else.
     root = next(roots, 1 if (code / "__init__.py").is_file() else 0)
-    for each in above[: root + 1]:
-        if (each / RULES_FOLDER / POLICY_FILE).is_file():
-            return LocalNode(each, ruled=True)
+    for folder in above[: root + 1]:
+        if (folder / RULES_FOLDER / POLICY_FILE).is_file():
+            return LocalNode(folder, ruled=True)
     return LocalNode(above[root], ruled=False)
 
 
@@ -297,7 +297,7 @@ def latest_local_node(folder: Path) -> LocalNode | None:
             )
             if is_around or (is_below and not own.ruled):
                 found.append((len(node.project.parts) if is_around else 0, mark.stat().st_mtime, node))
-    return max(found, key=lambda each: each[:2])[2] if found else None
+    return max(found, key=lambda candidate: candidate[:2])[2] if found else None
 
 
 def state_folder() -> Path:

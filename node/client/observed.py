@@ -63,9 +63,9 @@ class Observed:
     def words(self) -> str:
         """The patterns for people."""
         said = ""
-        for before, each in zip(("", *self.patterns), self.patterns, strict=False):
-            between = "" if not said else "; also " if _ends(before) and not _ends(each) else ", "
-            said += between + (f"except {_bare(each)}" if _ends(each) else each)
+        for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
+            between = "" if not said else "; also " if _ends(before) and not _ends(pattern) else ", "
+            said += between + (f"except {_bare(pattern)}" if _ends(pattern) else pattern)
         return said
 
     def _then(self, rule: str) -> Observed:

@@ -72,9 +72,9 @@ def hang_up(*sockets: socket.socket | None) -> None:
 
     The socket's own timeout is not enough: it begins anew with each byte of an endless answer.
     """
-    for each in filter(None, sockets):
+    for connection in filter(None, sockets):
         with contextlib.suppress(OSError):
-            each.shutdown(socket.SHUT_RDWR)
+            connection.shutdown(socket.SHUT_RDWR)
 
 
 def proxy_for(scheme: str, host: str, port: int) -> Proxy | None:
@@ -143,10 +143,12 @@ class _Tunnel(http.client.HTTPSConnection):
 def is_excepted(host: str, port: int) -> bool:
     """Whether NO_PROXY lists a host: itself, a domain above it, its network, or `*`."""
     exceptions = urllib.request.getproxies_environment().get("no", "")
-    for each in exceptions.lower().replace(",", " ").split():
-        name = each.removesuffix(f":{port}") if each.count(":") == 1 or "]" in each else each
+    for exception in exceptions.lower().replace(",", " ").split():
+        name = (
+            exception.removesuffix(f":{port}") if exception.count(":") == 1 or "]" in exception else exception
+        )
         name = name.removeprefix("*").removeprefix(".").strip("[]")
-        if each == "*" or (name and (host == name or host.endswith(f".{name}"))):
+        if exception == "*" or (name and (host == name or host.endswith(f".{name}"))):
             return True
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False):

@@ -284,7 +284,7 @@ def certificate_for(records: Iterable[SignedRecord], node: str, key: PublicKey) 
     """The newest certificate of a node for a key, by its number."""
     given = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
     fitting = (record for record, body in given if (body.node, body.key) == (node, key))
-    return max(fitting, key=lambda each: each.header.number, default=None)
+    return max(fitting, key=lambda certificate: certificate.header.number, default=None)
 
 
 def _certificate_of(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:

@@ -181,9 +181,9 @@ def _dropped(index: int, rule: AssetRule, tables: Sequence[DbtTable]) -> Iterato
 def _obligations(policy: Policy) -> dict[int, list[Obligation]]:
     """The obligations of the rules, by the entries that they apply to."""
     found: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for each in obligations_of(policy.rules, PolicyNames.of(policy)):
-        if each.entry is not None:
-            found[each.entry[0]].append(each.obligation)
+    for demand in obligations_of(policy.rules, PolicyNames.of(policy)):
+        if demand.entry is not None:
+            found[demand.entry[0]].append(demand.obligation)
     return found
 
 
@@ -215,13 +215,13 @@ def _types_changed(
     index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_Difference]:
     """Columns that get another type by a replacement than the project declares."""
-    for each in obligations:
+    for obligation in obligations:
         wanted = (
             "text"
-            if each.code == PSEUDONYM
-            else {"year": "integer", "month": "text"}.get(str(each.parameters.get("to")))
+            if obligation.code == PSEUDONYM
+            else {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
         )
-        named = {name.casefold() for name in columns_named(each, rule)} if wanted else set[str]()
+        named = {name.casefold() for name in columns_named(obligation, rule)} if wanted else set[str]()
         for table in tables:
             for name, kind in table.types.items():
                 if (
@@ -230,9 +230,7 @@ def _types_changed(
                     and kind
                     and not re.search(_TYPES[wanted], kind, re.IGNORECASE)
                 ):
-                    message = (
-                        f"{table.id}: {each.code} makes {name} {wanted}, and the project declares {kind}"
-                    )
+                    message = f"{table.id}: {obligation.code} makes {name} {wanted}, and the project declares {kind}"
                     hint = f"data_type: {'bigint' if wanted == 'integer' else wanted}"
                     yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)
 

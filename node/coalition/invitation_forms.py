@@ -129,8 +129,8 @@ class Folder:
         return cls(home.invitations / key.hex())
 
     def make(self) -> None:
-        for each in (self.path.parent, self.path):
-            each.mkdir(mode=0o700, exist_ok=True)
+        for folder in (self.path.parent, self.path):
+            folder.mkdir(mode=0o700, exist_ok=True)
 
     @contextmanager
     def attended(self) -> Generator[None]:

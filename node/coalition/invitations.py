@@ -210,10 +210,10 @@ class Invitations:
             listed, is_chosen = await hosting.service.call(
                 lambda: (proposals(core), core.holdings.knows_epoch(draft))
             )
-            for each in listed:
-                if each["draft"] == draft.hex():
-                    is_over = each["state"] in ("withdrawn", "ended")
-                    return Answer("withdrawn" if is_over else "proposed", missing=tuple(each["missing"]))
+            for proposal in listed:
+                if proposal["draft"] == draft.hex():
+                    is_over = proposal["state"] in ("withdrawn", "ended")
+                    return Answer("withdrawn" if is_over else "proposed", missing=tuple(proposal["missing"]))
         path = place_of(self.home, offered.coalition).coalition
         file = read_coalition(path) if path.exists() else None
         if file is None or all(epoch.id != draft for epoch in file.epochs):

@@ -35,23 +35,23 @@ def memberships(home: Home) -> list[Membership]:
     member = read_config(home.config).member if files else ""
     succeeded = {epoch_of(file.epochs[0]).founded_from for file in files.values() if file.epochs}
     found: list[Membership] = []
-    for each, file in files.items():
+    for place, file in files.items():
         part: Part = "member"
         if any(epoch.id in succeeded for epoch in file.epochs):
             part = "succeeded"
-        elif each.left.exists() or member not in file.in_force:
+        elif place.left.exists() or member not in file.in_force:
             part = "left"
-        found.append(Membership(each, file, Belonging(file.name, (file.coalition or b"").hex(), part)))
+        found.append(Membership(place, file, Belonging(file.name, (file.coalition or b"").hex(), part)))
     return found
 
 
 def _read(home: Home) -> tuple[dict[Home, CoalitionFile], dict[Home, ConfigError]]:
     files, errors = dict[Home, CoalitionFile](), dict[Home, ConfigError]()
-    for each in home.places():
+    for place in home.places():
         try:
-            files[each] = read_coalition(each.coalition)
+            files[place] = read_coalition(place.coalition)
         except ConfigError as exc:
-            errors[each] = exc
+            errors[place] = exc
     return files, errors
 
 
@@ -74,10 +74,10 @@ def belongings(home: Home) -> dict[Home, Belonging]:
         ConfigError: as `memberships`.
     """
     found = {each.home: each.belonging for each in memberships(home)}
-    for each in home.places():
-        if each not in found:
-            reach = reach_of(each)
-            found[each] = Belonging(reach.name, reach.coalition, "left" if each.left.exists() else "member")
+    for place in home.places():
+        if place not in found:
+            reach = reach_of(place)
+            found[place] = Belonging(reach.name, reach.coalition, "left" if place.left.exists() else "member")
     return found
 
 
@@ -148,9 +148,9 @@ def require_new_name(home: Home, file: CoalitionFile) -> None:
     genesis = file.epochs[0] if file.epochs else file.draft
     before = epoch_of(genesis).founded_from if genesis is not None else None
     found = memberships(home)
-    for each in found if all(each.file.coalition != file.coalition for each in found) else ():
-        is_before = any(epoch.id == before for epoch in each.file.epochs)
-        if (each.file.name, each.belonging.part) == (file.name, "member") and not is_before:
+    for membership in found if all(each.file.coalition != file.coalition for each in found) else ():
+        is_before = any(epoch.id == before for epoch in membership.file.epochs)
+        if (membership.file.name, membership.belonging.part) == (file.name, "member") and not is_before:
             raise ConfigError(
                 f"this node belongs to another coalition already that is named {file.name!r:.80}: ask for a draft with"
                 " another name, or leave that coalition first"

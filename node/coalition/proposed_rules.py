@@ -265,8 +265,8 @@ def _above(proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool 
         stops: whether the search ends at assets whose columns are known.
     """
     found, seen = [proposal], {proposal.table.asset}
-    for each in found:
-        new = [] if stops and each.known else sorted(by_asset.keys() & set(each.table.parents) - seen)
+    for ancestor in found:
+        new = [] if stops and ancestor.known else sorted(by_asset.keys() & set(ancestor.table.parents) - seen)
         seen.update(new)
         found.extend(by_asset[name] for name in new)
     return found[1:]
@@ -314,7 +314,7 @@ def _entries(notable: Sequence[Proposal], made: Collection[str], read: Collectio
     prefixes = [each for each in _EXPORTS if not any(name.startswith(f"{each}/") for name in outside)]
     listed = _listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
-    entries = [each.entry(listed) for each in sorted(notable, key=lambda each: not each.is_outgoing)]
+    entries = [each.entry(listed) for each in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
     entries += [
         f"# Later assets below {each}/ leave, too.\n{_entry(f'{each}/**', 'outgoing')}"
         for each in prefixes[:1]

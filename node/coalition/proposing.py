@@ -193,9 +193,9 @@ def _changes(core: Core, before: Epoch, after: Epoch) -> list[ProposedChange]:
 
 
 def _draft(core: Core, draft: bytes) -> Draft:
-    for each in core.choosing.drafts:
-        if each.record.id == draft:
-            return each
+    for candidate in core.choosing.drafts:
+        if candidate.record.id == draft:
+            return candidate
     raise Refused("not_found", f"no proposal {draft.hex()[:16]} is open", 404, "comity coalition proposals")
 
 

@@ -29,13 +29,13 @@ def scripted_tables(folder: Path) -> list[MadeTable]:
 
 def _scripts(folder: Path) -> Iterator[Path]:
     folders = [folder]
-    for each in islice(folders, FOLDERS_MAX):
-        for _, inside, files in islice(os.walk(each), 1):
+    for directory in islice(folders, FOLDERS_MAX):
+        for _, inside, files in islice(os.walk(directory), 1):
             if "pyvenv.cfg" not in files:
                 folders += (
-                    each / name for name in sorted(inside) if name[0] != "." and name not in _OTHER_CODE
+                    directory / name for name in sorted(inside) if name[0] != "." and name not in _OTHER_CODE
                 )
-                yield from (each / name for name in sorted(files) if name.endswith(".py"))
+                yield from (directory / name for name in sorted(files) if name.endswith(".py"))
 
 
 def _tables_in(path: Path) -> Iterator[MadeTable]:

@@ -181,9 +181,9 @@ def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
         signed = _read(path)
         if any(each.sent for each in signed.values() if each.draft == draft):
             raise ConfigError(f"the signature under the draft {draft[:16]} has just been given to the node")
-        for each in files:
-            each.unlink(missing_ok=True)
-            sync_folder(each.parent)
+        for file in files:
+            file.unlink(missing_ok=True)
+            sync_folder(file.parent)
         _write(path, {before: each for before, each in signed.items() if each.draft != draft})
 
 

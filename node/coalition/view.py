@@ -325,15 +325,15 @@ def _compared(
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
     olds, news = {each[by]: each for each in old}, {each[by]: each for each in new}
 
-    def said(each: Plain) -> Any:
-        return each[text] if text else {name: value for name, value in each.items() if name != by}
+    def said(entry: Plain) -> Any:
+        return entry[text] if text else {name: value for name, value in entry.items() if name != by}
 
     found = [_change(what, prefix + key, "removed", said(olds[key]), "") for key in olds if key not in news]
-    for key, each in news.items():
+    for key, entry in news.items():
         if key not in olds:
-            found.append(_change(what, prefix + key, "added", "", said(each)))
-        elif said(olds[key]) != said(each):
-            found.append(_change(what, prefix + key, "changed", said(olds[key]), said(each)))
+            found.append(_change(what, prefix + key, "added", "", said(entry)))
+        elif said(olds[key]) != said(entry):
+            found.append(_change(what, prefix + key, "changed", said(olds[key]), said(entry)))
     return found
 
 

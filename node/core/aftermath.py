@@ -70,12 +70,12 @@ def aftermath_to_publish(
         pass_on(core, version)
     for version in made:
         knows = not holdings.adverse_about({version.id}) or _knows_origins(core, version)
-        for each in mark(holdings, author, version, now, _origins(core, version), knows_origins=knows):
-            if each.header.kind == "observation":
+        for record in mark(holdings, author, version, now, _origins(core, version), knows_origins=knows):
+            if record.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:
                 log.info("version_unmarked", asset=version.body.asset, actuation=version.id.hex())
-            said.append(each)
+            said.append(record)
     return said
 
 
@@ -144,10 +144,10 @@ def checks_of(
 ) -> dict[str, list[VerifiedRecord[Observation]]]:
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
     found: dict[str, list[VerifiedRecord[Observation]]] = {}
-    for each in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
-        is_own = each.member == core.identity.member and each.role == "node"
-        if is_own and is_a(each, Observation) and each.body.claim == ASSET_CHECK:
-            found.setdefault(str(each.body.parameters.get("check", "")), []).append(each)
+    for record in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
+        is_own = record.member == core.identity.member and record.role == "node"
+        if is_own and is_a(record, Observation) and record.body.claim == ASSET_CHECK:
+            found.setdefault(str(record.body.parameters.get("check", "")), []).append(record)
     return found
 
 

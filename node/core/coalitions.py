@@ -190,9 +190,9 @@ class Coalitions(Generic[C]):
             return
         known = {domain for core in self._cores for domain in core.holdings.domains}
         for asset in sorted(set(assets)):
-            for each in self.out:
-                if each.covers(asset) or asset.partition("/")[0] in each.domains - known:
-                    raise each.refusal(asset)
+            for coalition in self.out:
+                if coalition.covers(asset) or asset.partition("/")[0] in coalition.domains - known:
+                    raise coalition.refusal(asset)
 
     def beside(self, core: C) -> list[C]:
         return [each for each in self._cores if each.coalition != core.coalition]

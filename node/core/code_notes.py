@@ -53,7 +53,7 @@ def statements_for(
 ) -> list[VerifiedRecord[Observation]]:
     """The newest statements with exactly this pattern of assets, or with any if it is empty."""
     found = core.store.about(_subject(assets), member=member, limit=STATEMENTS_READ_MAX)
-    found.sort(key=lambda each: (each.header.at, each.id), reverse=True)
+    found.sort(key=lambda statement: (statement.header.at, statement.id), reverse=True)
     return core.holdings.get_all((each.id for each in found[:most]), Observation)
 
 
@@ -104,7 +104,7 @@ def keep_sources(core: BaseCore, given: SourcesForm, assets: Mapping[str, str]) 
         for name, lists in of_name.items():
             kept = store.every(KeptSource, assets[name])
             if len(kept) >= SOURCES_KEPT_MAX:
-                last = min(kept, key=lambda each: (bool(store.about(each.source, limit=1)), each.at))
+                last = min(kept, key=lambda source: (bool(store.about(source.source, limit=1)), source.at))
                 store.forget(KeptSource, last.asset, last.source)
             named = msgspec.json.encode(list(lists)).decode()
             store.save(KeptSource(assets[name], digests[name], core.clock.now(), named))
@@ -128,4 +128,4 @@ def files_in(core: BaseCore, lists: Lists, without: Iterable[str] = ()) -> dict[
 def statements_about(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
     """The statements about a source, also those that have ended, the newest first."""
     found = [each for each in only(Observation, core.holdings.about(source)) if is_statement(each, 0)]
-    return sorted(found, key=lambda each: (each.header.at, each.id), reverse=True)
+    return sorted(found, key=lambda statement: (statement.header.at, statement.id), reverse=True)

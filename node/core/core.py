@@ -603,11 +603,11 @@ def _proofs_to_publish(holdings: Holdings, author: Author, now: int) -> list[Sig
     Contradictions of this node's own organization are logged without a proof.
     """
     proofs: list[SignedRecord] = []
-    for found in accuse(holdings, author, now):
-        one, other = found.one.id.hex(), found.other.id.hex()
-        if found.proof is None:
-            log.error("contradicts_itself", accused=found.one.member, one=one, other=other)
+    for contradiction in accuse(holdings, author, now):
+        one, other = contradiction.one.id.hex(), contradiction.other.id.hex()
+        if contradiction.proof is None:
+            log.error("contradicts_itself", accused=contradiction.one.member, one=one, other=other)
         else:
-            log.warning("contradiction_proved", accused=found.one.member, one=one, other=other)
-            proofs.append(found.proof)
+            log.warning("contradiction_proved", accused=contradiction.one.member, one=one, other=other)
+            proofs.append(contradiction.proof)
     return proofs

@@ -32,7 +32,8 @@ LOGS_MAX: Final = NOTES_MAX
 def certificates(core: Core, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
     every = sorted(
-        core.holdings.every(NodeCertificate), key=lambda each: (each.header.at, each.header.number)
+        core.holdings.every(NodeCertificate),
+        key=lambda certificate: (certificate.header.at, certificate.header.number),
     )
     return [each.body for each in every if node in (None, each.body.node)]
 
@@ -102,9 +103,9 @@ def _cosign(core: Core, frame: CosignFrame, peer: str, known: Sequence[NodeCerti
     return str(cosign(new.note, cosigner(core.identity.node, signer.public).name, signer, now)).encode()
 
 
-def _publish(core: Core, found: Iterable[Misbehaviour | None]) -> None:
+def _publish(core: Core, misbehaviours: Iterable[Misbehaviour | None]) -> None:
     """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
-    proofs = list(filter(None, found))
+    proofs = list(filter(None, misbehaviours))
     proved = {each.certificate.key for _, each in (proofs_of_two_histories(core) if proofs else ())}
     for proof in proofs:
         shown = with_two_histories(proof, certificates(core))

@@ -41,9 +41,9 @@ class News:
     heads: tuple[SlotHead, ...]
 
 
-def news_of(said: Iterable[SignedRecord], heads: Iterable[Head]) -> News:
+def news_of(records: Iterable[SignedRecord], heads: Iterable[Head]) -> News:
     """The news about records that this organization has just written, and about the heads that they raised."""
-    governance = tuple(r.id for r in said if r.kind.log_of(r.header.outcome) == "governance")
+    governance = tuple(r.id for r in records if r.kind.log_of(r.header.outcome) == "governance")
     raised = (SlotHead(head.asset, head.generation, head.actuation, head.partition) for head in heads)
     return News(governance, tuple(raised))
 

@@ -74,8 +74,8 @@ class OutsideWitness:
         wanted = [origin] if request is None or reply.problem == _REFUSED else []
         if self._is_first:
             wanted += [each.origin for each in self._core.log.logs[-2:-1]]
-        for each in wanted:
-            path = f"{sha256(each.encode()).hex()}/checkpoint"
+        for log_origin in wanted:
+            path = f"{sha256(log_origin.encode()).hex()}/checkpoint"
             answer = await self._call(self._monitor, path, None, deadline)
             if isinstance(answer, str):
                 return answer if request is None else reply

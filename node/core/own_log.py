@@ -69,10 +69,10 @@ def placed_controls(store: Store, claim: Control) -> Iterator[tuple[int, int, Ob
     """As `controls`, each after its place in the store and its time."""
     after = 0
     while page := store.filed(control_subject(claim), after):
-        for each in page:
-            header, body = each.read_header(), each.read(Observation)
+        for record in page:
+            header, body = record.read_header(), record.read(Observation)
             if header and header.key in store.node_keys and body and body.claim == claim:
-                yield each.place, header.at, body
+                yield record.place, header.at, body
         after = page[-1].place
 
 
@@ -307,17 +307,19 @@ class OwnLog:
         signed = filter(None, (signed_checkpoint(each, certificates) for each in dict.fromkeys(notes)))
         own = [each for each in signed if is_in(each.checkpoint.origin, self._coalition)]
         keys, present = [each.key for each in certificates], self._author.signer.public
-        for each in own:
-            if not self.origin or self.is_set_back or self._leads_to(each.checkpoint):
+        for signed_note in own:
+            if not self.origin or self.is_set_back or self._leads_to(signed_note.checkpoint):
                 continue
-            origin, key = each.checkpoint.origin, each.certificate.key
+            origin, key = signed_note.checkpoint.origin, signed_note.certificate.key
             if origin < self.origin if key == present else present in keys[keys.index(key) :]:
                 # The node signs nothing while the log of another coalition is set back.
                 with suppress(Refused):
-                    self._note_loss(each.checkpoint)
+                    self._note_loss(signed_note.checkpoint)
                 continue
-            log.error("store_set_back", log=origin, signed=each.checkpoint.size, held=self._held(origin)[1])
-            self.logs[-1] = replace(self.logs[-1], ahead=each.note.encoded())
+            log.error(
+                "store_set_back", log=origin, signed=signed_note.checkpoint.size, held=self._held(origin)[1]
+            )
+            self.logs[-1] = replace(self.logs[-1], ahead=signed_note.note.encoded())
             with self._store.batch(durable=True):
                 self._store.save(self.logs[-1])
         return own

@@ -141,7 +141,7 @@ def _past(
     return PastIntent(
         intent=intent,
         offered=(
-            *sorted(evidence, key=lambda each: each.header.at)[-1:],
+            *sorted(evidence, key=lambda record: record.header.at)[-1:],
             *((ticket,) if ticket is not None else ()),
         ),
         own=tuple(record for record in about if _is_of_node(record, holdings, author)),

@@ -76,12 +76,12 @@ def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
     found: TakenBack = {}
     for holdings in coalitions:
         own = {each.id: each for each in holdings.every(Credential) if each.member == member}
-        for said in holdings.adverse_about(own):
-            if not (is_a(said, Revocation) or is_a(said, Suspension)):
+        for record in holdings.adverse_about(own):
+            if not (is_a(record, Revocation) or is_a(record, Suspension)):
                 continue
-            for target in (own[i] for i in said.header.subject if i in own):
-                if takes_back(said, target, credentials_above([target], holdings.get), None):
-                    found.setdefault(target.body.key, []).append((said, target))
+            for target in (own[i] for i in record.header.subject if i in own):
+                if takes_back(record, target, credentials_above([target], holdings.get), None):
+                    found.setdefault(target.body.key, []).append((record, target))
     return found
 
 
@@ -120,17 +120,17 @@ def _with_earlier_keys(
 
 def _applies(
     restores: Sequence[Restore],
-    said: _TakingBack,
+    record: _TakingBack,
     target: VerifiedRecord[Credential],
     link: VerifiedRecord[Credential],
     *,
     is_earlier: bool,
 ) -> bool:
     """Whether a revocation or suspension of one credential may have had a twin for another one of the same key."""
-    at, issued = said.header.at, link.header.at
+    at, issued = record.header.at, link.header.at
     if restores[-1].predates(link.record) or issued > at:
         return False
-    if said.body.reason in _OF_THE_KEY:
+    if record.body.reason in _OF_THE_KEY:
         return not is_earlier
     is_counterpart = target.header.coalition != link.header.coalition and (
         (target.body.subject, target.body.realms[0]) == (link.body.subject, link.body.realms[0])

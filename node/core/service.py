@@ -155,8 +155,8 @@ class Service:
                 others = (each for each in (*self.beside, self) if self.beside and each.core.has_work)
                 return result, [(self, own), *((each, _drained(each.core)) for each in others)]
             finally:
-                for each in self.all():
-                    each.core.store.sync()
+                for service in self.all():
+                    service.core.store.sync()
 
         try:
             result, outgoing = await self._runner.run(run)
@@ -330,8 +330,8 @@ class Service:
         self._transport = transport
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            for each in (self._wake, self._watch_peers, self._maintain):
-                self._start(each)
+            for task in (self._wake, self._watch_peers, self._maintain):
+                self._start(task)
             try:
                 await self.call(lost_since, self._core)
                 task_status.started()
@@ -501,8 +501,8 @@ class Service:
                         self._start(self._follow, event.peer, gone[event.peer])
                     elif event.peer in gone:
                         gone.pop(event.peer).set()
-            for each in gone.values():
-                each.set()
+            for departure in gone.values():
+                departure.set()
 
     async def _follow(self, name: PeerName, gone: trio.Event) -> None:
         """Pull from a node at once and then every few seconds. A slow node delays only its own records."""

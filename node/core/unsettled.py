@@ -39,12 +39,12 @@ class Unsettled:
         if is_report(record):
             self._wrong.update(dict.fromkeys(record.header.subject))
         elif record.header.kind in TAKING_BACK:
-            for said in map(find, record.header.subject):
-                if said is None or not is_report(said):
+            for report in map(find, record.header.subject):
+                if report is None or not is_report(report):
                     # An authority was taken back, so the reports under it no longer count.
                     self._authors[record.member] = None
                 else:
-                    self._wrong.update(dict.fromkeys(said.header.subject))
+                    self._wrong.update(dict.fromkeys(report.header.subject))
         elif isinstance(record.body, Actuation) and record.header.outcome == "promoted":
             self._wrong[record.id] = self._made[record.id] = None
 
@@ -82,9 +82,9 @@ class Unsettled:
         while self._authors:
             member, _ = self._authors.popitem(last=False)
             for kind in ("observation", "verification"):
-                for said in holdings.state.of_kind(kind):
-                    if said.member == member:
-                        self._wrong.update(dict.fromkeys(said.header.subject))
+                for record in holdings.state.of_kind(kind):
+                    if record.member == member:
+                        self._wrong.update(dict.fromkeys(record.header.subject))
         self._take_used(store)
         return _first(self._wrong, holdings), _first(self._made, holdings)
 

@@ -94,13 +94,13 @@ def crossings_from(
     """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
     behind = crossed_by(core, intent.id)
     for group in groups:
-        for each in group.crossings:
-            if each.vouched is not None and each.vouched.coalition == lower.coalition:
+        for crossing in group.crossings:
+            if crossing.vouched is not None and crossing.vouched.coalition == lower.coalition:
                 versions = sorted(
-                    i for slot in behind.get(each.origin, ()) for i in lower.holdings.promoted_in(slot)
+                    i for slot in behind.get(crossing.origin, ()) for i in lower.holdings.promoted_in(slot)
                 )
-                if origin_of(core.coalition, versions) == each.origin:
-                    yield ToVouch(tuple(versions), each.vouched.state, group.asset, intent.body.purpose)
+                if origin_of(core.coalition, versions) == crossing.origin:
+                    yield ToVouch(tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose)
 
 
 def owners_withdrawn(core: BaseCore, made: VerifiedRecord[Actuation], recipient: str) -> list[str]:

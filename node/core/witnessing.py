@@ -143,12 +143,12 @@ class Witnessing:
         """The witnesses to ask now, each with whether it gets the checkpoint. Idle peers still compare notes."""
         self._sign()
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
-        for each in self._in_reach():
+        for witness in self._in_reach():
             # The pauses are short after a start, when a peer may still lack the certificate of a new key.
-            at = self._asked_at.get(each.name)
+            at = self._asked_at.get(witness.name)
             if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
-                self._asked_at[each.name] = now
-                due.append((each, self._is_open(each.name)))
+                self._asked_at[witness.name] = now
+                due.append((witness, self._is_open(witness.name)))
         return [(each, offers) for each, offers in due if offers or isinstance(each, _Peer)]
 
     async def run(self) -> None:

@@ -119,8 +119,8 @@ class Worker:
         rests_until: dict[object, float] = {}
         lane: object = None
 
-        def rests(each: object) -> bool:
-            return time.perf_counter() < rests_until.get(each, 0.0)
+        def rests(lane: object) -> bool:
+            return time.perf_counter() < rests_until.get(lane, 0.0)
 
         def rested() -> list[object]:
             return [each for each in self._lanes if not rests(each)]

@@ -96,10 +96,10 @@ def read_tables(projects: list[Project]) -> dict[str, Location]:
         programs: list[Child] = []
         try:
             for number, project in enumerate(projects):
-                for each in projects[len(programs) : number + at_once]:
+                for next_project in projects[len(programs) : number + at_once]:
                     log = Path(logs, str(len(programs)))
                     programs.append(
-                        start_process("Dagster", _words(project=each), log, os.environ, speaks=True)
+                        start_process("Dagster", _words(project=next_project), log, os.environ, speaks=True)
                     )
                 name = project.file or project.module
                 name = f"{name} in {project.directory}" if name in found else name

@@ -142,8 +142,8 @@ class DevFolder:
         """
         with translated(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for each in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
-                each.mkdir(mode=0o700, exist_ok=True)
+            for folder in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
+                folder.mkdir(mode=0o700, exist_ok=True)
 
     def clear(self) -> None:
         """Remove everything in the folder, and the folder itself if the command has made it."""
@@ -151,8 +151,8 @@ class DevFolder:
             shutil.rmtree(self.path, ignore_errors=True)
             return
         with contextlib.suppress(OSError):
-            for each in self.path.iterdir():
-                shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink()
+            for path in self.path.iterdir():
+                shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 
 
 def dev_folder(keep: Path | None) -> DevFolder:

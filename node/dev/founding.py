@@ -111,14 +111,14 @@ def require_resumable(folder: DevFolder) -> None:
     Raises:
         ConfigError: a home is damaged, or a port is in use, for example because the nodes run already.
     """
-    for each in folder.members:
-        config = read_config(each.home.config)
-        if config.member != each.member:
+    for member in folder.members:
+        config = read_config(member.home.config)
+        if config.member != member.member:
             raise ConfigError(
-                f"{each.home.path} is the node directory of {config.member}, not of {each.member}"
+                f"{member.home.path} is the node directory of {config.member}, not of {member.member}"
             )
         listen = config.listen
-        remedy = f"is `comity dev` running in {folder.path} already? Else `listen` in {each.home.config}"
+        remedy = f"is `comity dev` running in {folder.path} already? Else `listen` in {member.home.config}"
         require_free_port(int(listen.rpartition("/")[2]), remedy)
 
 

@@ -131,12 +131,20 @@ class DevProcesses:
         Raises:
             ProcessEndedError: a node does not answer.
         """
-        for each in self.folder.members:
-            words = (*comity_words(), "node", "start", "--home", str(each.home.path), "--json", "--until-eof")
+        for member in self.folder.members:
+            words = (
+                *comity_words(),
+                "node",
+                "start",
+                "--home",
+                str(member.home.path),
+                "--json",
+                "--until-eof",
+            )
             # A node that nobody knows of would write into the folder after it was cleared.
             with uninterrupted():
-                self.nodes[each.member] = start_process(
-                    f"the node of {each.member}", words, each.log, environment(), speaks=True
+                self.nodes[member.member] = start_process(
+                    f"the node of {member.member}", words, member.log, environment(), speaks=True
                 )
         for child in self.nodes.values():
             require_ready(child)
@@ -153,15 +161,15 @@ class DevProcesses:
         Raises:
             ProcessEndedError: a node has ended, or does not vote in time.
         """
-        for each in self.folder.members:
-            client = NodeClient.of_home(each.home.path, "reader")
+        for member in self.folder.members:
+            client = NodeClient.of_home(member.home.path, "reader")
             deadline = time.monotonic() + MEET_S
             while not _votes(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
                         raise ProcessEndedError(f"{child.name} has ended{child.tail()}")
                 if time.monotonic() > deadline:
-                    raise ProcessEndedError(f"waited {MEET_S:g} s for the node of {each.member} to vote")
+                    raise ProcessEndedError(f"waited {MEET_S:g} s for the node of {member.member} to vote")
                 time.sleep(POLL_S)
 
     def end(self) -> None:

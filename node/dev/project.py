@@ -83,8 +83,8 @@ def find_projects(folder: Path) -> Iterator[Project]:
     elif (folder / "workspace.yaml").is_file():
         yield from _in_workspace(folder / "workspace.yaml")
     elif listed := _setting(folder, "dg.workspace.projects", list):
-        for each in listed:
-            yield from find_projects(folder / str(each["path"]))
+        for entry in listed:
+            yield from find_projects(folder / str(entry["path"]))
     else:
         yield msgspec.structs.replace(_in_folder(folder), directory=str(folder))
 
@@ -152,8 +152,8 @@ def _in_workspace(path: Path) -> Iterator[Project]:
         entries = msgspec.yaml.decode(path.read_bytes(), type=_Workspace).load_from
     except (OSError, msgspec.MsgspecError) as exc:
         raise ConfigError(f"{path} does not list code locations as Dagster reads them: {exc}") from exc
-    for kind, said in (pair for entry in entries for pair in entry.items()):
-        named = _Named(said, said, said) if isinstance(said, str) else said
+    for kind, location in (pair for entry in entries for pair in entry.items()):
+        named = _Named(location, location, location) if isinstance(location, str) else location
         directory = str(path.parent / named.working_directory)
         file = str(path.parent / named.relative_path) if kind == "python_file" else ""
         yield Project(file, "" if file else named.module_name or named.package_name, (directory,), directory)

@@ -42,10 +42,10 @@ class AuditMode(NamedTuple):
 def audit_modes(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditMode | None]:
     """For the parameters of each `audit_mode` record in a log: the state, or None if the next record continues it."""
     text = ""
-    for each in parts:
-        text += "".join(str(each.get(name, "")) for name in _PIECES)
-        if each.get("more"):
+    for part in parts:
+        text += "".join(str(part.get(name, "")) for name in _PIECES)
+        if part.get("more"):
             yield None
         else:
-            yield AuditMode(tuple(map(unquote, text.split())), number_in(each, "others"))
+            yield AuditMode(tuple(map(unquote, text.split())), number_in(part, "others"))
             text = ""

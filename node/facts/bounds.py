@@ -49,9 +49,9 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
             raise Refused("intent_unwritable", said, 422, _hint(intent, edition))
 
 
-def in_words(found: Excess) -> str:
+def in_words(excess: Excess) -> str:
     """The parts of an intent or a policy that can be too many or too long."""
-    return _SAID[found.what].format(count=found.count, most=found.most)
+    return _SAID[excess.what].format(count=excess.count, most=excess.most)
 
 
 def _hint(intent: Intent, edition: Edition) -> str:

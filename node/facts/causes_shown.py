@@ -61,7 +61,7 @@ def causes_by_mode(core: Core, causes: Iterable[Cause]) -> list[tuple[Mode, Caus
         page = page_for(cause.code, "cause")
         return modes.get((cause.rule, cause.code), _MODES.get(page.effect if page else "", Mode.EXECUTE))
 
-    return sorted(((mode_of(cause), cause) for cause in causes), key=lambda each: each[0].rank)
+    return sorted(((mode_of(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
 
 
 def rule_modes(core: Core) -> dict[tuple[str, str], Mode]:

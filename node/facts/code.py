@@ -231,7 +231,7 @@ class Code:
             row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
             if row["state"] in ("counts", "ended") and self._fits(row, need):
                 known = filter(None, (changes_in(core, each.lists, self.lists) for each in olds))
-                return row, min(known, key=lambda each: len(changes_said(each)), default=None)
+                return row, min(known, key=lambda changes: len(changes_said(changes)), default=None)
         return None, None
 
     def shown(self, need: TermForm | None = None) -> AssetCode:

@@ -60,14 +60,14 @@ def _standing(
     """
     found: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + AHEAD_S
-    for each in words:
-        if each.header.at > latest:
+    for word in words:
+        if word.header.at > latest:
             continue
-        why_not = why_not_counted(core, each, intent)
-        if each.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
+        why_not = why_not_counted(core, word, intent)
+        if word.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
             break
-        if each.body.claim == DECLINED and not why_not:
-            found.append(each)
+        if word.body.claim == DECLINED and not why_not:
+            found.append(word)
     return found
 
 

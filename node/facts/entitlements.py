@@ -273,11 +273,11 @@ def words_on(core: Core, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRe
         lambda: defaultdict(list)
     )
     found = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
-    for each in sorted(found, key=_age, reverse=True):
-        people, header = members[each.header.member], each.header
+    for word in sorted(found, key=_age, reverse=True):
+        people, header = members[word.header.member], word.header
         person = header.key, header.authority or b""
         if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
-            people[person].append(each)
+            people[person].append(word)
     of_people = (words for people in members.values() for words in people.values())
     return [core.holdings.get_all((each.id for each in words), Observation) for words in of_people]
 
@@ -383,11 +383,15 @@ def approvals_by(core: Core, public: str) -> Json:
     members = {record.member for record in credentials_for(core, public)}
     rows: list[Json] = []
     for member in sorted(members):
-        for each in of_last_week(core, "observation", member):
-            if each.header.key != signer or each.header.outcome != "approved":
+        for observation in of_last_week(core, "observation", member):
+            if observation.header.key != signer or observation.header.outcome != "approved":
                 continue
-            record = core.holdings.get(each.id, Observation)
-            asked = core.holdings.get(each.header.subject[0], Intent) if each.header.subject else None
+            record = core.holdings.get(observation.id, Observation)
+            asked = (
+                core.holdings.get(observation.header.subject[0], Intent)
+                if observation.header.subject
+                else None
+            )
             if record is None or asked is None:
                 continue
             if len(rows) == APPROVALS_MAX:

@@ -17,14 +17,14 @@ T = TypeVar("T")
 Dated = TypeVar("Dated", bound=SignedRecord | AnyRecord)
 
 
-def fair_share(found: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
+def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
     """At most `most` things, taken from each member in turn: the first of each, then the second of each."""
     taken = Counter[str]()
     turns: list[tuple[int, T]] = []
-    for each in found:
-        member = member_of(each)
+    for candidate in candidates:
+        member = member_of(candidate)
         taken[member] += 1
-        turns.append((taken[member], each))
+        turns.append((taken[member], candidate))
     turns.sort(key=itemgetter(0))
     return [each for _, each in turns[:most]]
 

@@ -204,11 +204,11 @@ def _changed(core: Core, made: Made) -> str:
     return ""
 
 
-def _list_changed(core: Core, made: Made, found: set[str], of_extract: set[str]) -> str:
+def _list_changed(core: Core, made: Made, input_lists: set[str], of_extract: set[str]) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
-        found: gets the lists that the records name as inputs.
+        input_lists: gets the lists that the records name as inputs.
     """
     todo, seen = [(made, _lists(made) | of_extract)], set[bytes]()
     while todo:
@@ -217,7 +217,7 @@ def _list_changed(core: Core, made: Made, found: set[str], of_extract: set[str])
         for read in inputs:
             if applied := names & {read.body.asset, read.body.asset.partition("/")[2]}:
                 names = names - applied
-                found |= applied
+                input_lists |= applied
                 name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
                 if any(_differ(read, each) for _, each in _newest(core, read.body.asset, made.header.realm)):
                     return f"the list {name} has changed since {table} was permitted"
@@ -247,7 +247,7 @@ def _newest(core: Core, asset: str, realm: str) -> list[tuple[Core, Made]]:
         (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
     )
     found = [(each, made) for each, head in heads if (made := each.holdings.get(head.actuation, Actuation))]
-    return sorted(found, key=lambda each: each[1].body.generation)[-1:]
+    return sorted(found, key=lambda pair: pair[1].body.generation)[-1:]
 
 
 def _differ(one: Made, other: Made) -> bool:

@@ -74,29 +74,29 @@ def marks_of(core: Core, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> 
     return rows[:MARKS_MAX]
 
 
-def _mark(said: AnyRecord, of: str, of_kind: str) -> AuthorityMark:
+def _mark(record: AnyRecord, of: str, of_kind: str) -> AuthorityMark:
     """A mark, with a sentence that is the same wherever a version is shown."""
-    since = getattr(said.body, "compromised_since", 0)
+    since = getattr(record.body, "compromised_since", 0)
     return {
-        "record": said.id.hex(),
-        "kind": said.header.kind,
+        "record": record.id.hex(),
+        "kind": record.header.kind,
         "of": of,
         "of_kind": of_kind,
-        "at": said.header.at,
+        "at": record.header.at,
         "compromised_since": since,
-        "message": _said_of_mark(said, of, of_kind, since),
+        "message": _said_of_mark(record, of, of_kind, since),
     }
 
 
-def _said_of_mark(said: AnyRecord, of: str, of_kind: str, since: int) -> str:
-    by, at = short(said.id), date_of(said.header.at)
-    if said.header.kind == "observation":
+def _said_of_mark(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
+    by, at = short(record.id), date_of(record.header.at)
+    if record.header.kind == "observation":
         which = f"its input {of}" if of else "an input"
-        state = "is out of date" if says_out_of_date(said.body) else "was invalidated or tainted"
+        state = "is out of date" if says_out_of_date(record.body) else "was invalidated or tainted"
         return f"{which} {state} (reported {at} in {by})"
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
     stolen = f", its key counts as stolen since {date_of(since)}" if since else ""
-    return f"{what} was withdrawn {at} by the {said.header.kind} {by}{stolen}"
+    return f"{what} was withdrawn {at} by the {record.header.kind} {by}{stolen}"
 
 
 def _against(core: Core, target: AnyRecord) -> list[AnyRecord]:

@@ -50,7 +50,7 @@ def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], 
     wanted = together(core, intent.id)[0][1].hex()
     waiting = [each for each in held_runs(core) if any(step.intent == wanted for step in each.steps)]
     # Of equal runs, the one that the intent belongs to comes first.
-    waiting.sort(key=lambda each: (each.origin != intent.body.run.run, each.since, each.run))
+    waiting.sort(key=lambda run: (run.origin != intent.body.run.run, run.since, run.run))
     held = next((each for each in waiting if each.makes and not is_signed(core, each)), None)
     if held is None or len(held.makes) > ASSETS_MAX:
         return None
@@ -115,5 +115,5 @@ def _intents(core: Core, held: HeldRun) -> list[VerifiedRecord[Intent]]:
     return core.holdings.get_all((intent for asked in steps for _, intent in asked), Intent)
 
 
-def _sentence(found: Finding) -> str:
-    return cause_sentence(found.cause.code, found.cause.parameters) or found.cause.code
+def _sentence(finding: Finding) -> str:
+    return cause_sentence(finding.cause.code, finding.cause.parameters) or finding.cause.code

@@ -77,11 +77,12 @@ def inputs_permitted(
 ) -> Iterator[tuple[Core, Made]]:
     """The versions that some permitted outputs read, each with its coalition, also those that have crossed."""
     ids, origins = set[bytes](), set[bytes]()
-    for each in classes:
+    for permitted_class in classes:
         ids.update(
-            each.group.inputs, *(each.group.items[i].inputs for i in indices_of(each.claim.extent.items))
+            permitted_class.group.inputs,
+            *(permitted_class.group.items[i].inputs for i in indices_of(permitted_class.claim.extent.items)),
         )
-        origins.update(crossing.origin for crossing in each.group.crossings)
+        origins.update(crossing.origin for crossing in permitted_class.group.crossings)
     yield from ((core, made) for made in core.holdings.get_all(sorted(ids), Actuation))
     for origin, slots in crossed_by(core, intent.id).items() if origins else ():
         yield from (held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot))

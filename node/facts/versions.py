@@ -42,7 +42,7 @@ def work_on(core: Core, intent: bytes) -> list[VerifiedRecord[Start | Actuation]
     permits = only(Permit, core.holdings.about(intent))
     under = (each for permit in permits for each in core.holdings.under(permit.id))
     own = (r for r in under if (is_a(r, Start) or is_a(r, Actuation)) and r.member == core.identity.member)
-    return sorted(own, key=lambda each: (each.header.at, each.body.attempt))
+    return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
 
 
 def was_in_audit_mode(core: Core, made: VerifiedRecord[Actuation]) -> bool:
@@ -54,9 +54,9 @@ def was_in_audit_mode(core: Core, made: VerifiedRecord[Actuation]) -> bool:
     if made.member != core.identity.member:
         return False
     records = {core: made, **dict(core.coalitions.twins(core, made))}
-    for each in core.coalitions:
-        signed = list(placed_controls(each.store, "audit_mode"))
-        place = each.store.place(records[each].id) if each in records else 0
+    for coalition in core.coalitions:
+        signed = list(placed_controls(coalition.store, "audit_mode"))
+        place = coalition.store.place(records[coalition].id) if coalition in records else 0
         modes = audit_modes(body.parameters for _, _, body in signed)
         found = False
         for (stored, at, _), mode in zip(signed, modes, strict=True):
@@ -133,14 +133,14 @@ def held_version(core: Core, target: bytes) -> VerifiedRecord[Actuation]:
     return made
 
 
-def report_counts(core: Core, said: AnyRecord, made: AnyRecord) -> bool:
+def report_counts(core: Core, report: AnyRecord, made: AnyRecord) -> bool:
     """Whether voters listen to the author of a report about this version."""
     governance = core.holdings.governance()
     if governance is None:
         return False
     _, links = adverse_to({made.id}, core.holdings)
     speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
-    return may_report(said, made, speakers)
+    return may_report(report, made, speakers)
 
 
 def revoked_by(records: Iterable[AnyRecord]) -> set[bytes]:

@@ -67,5 +67,5 @@ def _keys_in(value: object) -> Iterator[PublicKey]:
     elif isinstance(value, msgspec.Struct):
         yield from _keys_in(msgspec.structs.astuple(value))
     elif isinstance(value, tuple):
-        for each in cast("tuple[object, ...]", value):
-            yield from _keys_in(each)
+        for part in cast("tuple[object, ...]", value):
+            yield from _keys_in(part)

@@ -172,12 +172,12 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
         )
     found: list[Version] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
-    for each in waiting:
-        made = records.body(each, Actuation)
+    for version_id in waiting:
+        made = records.body(version_id, Actuation)
         permitted = read_version(made, records.find)
         if permitted is None:
-            raise DecodeError(f"no permit that is held here allows the version {each.hex()[:16]}")
-        found.append(Version(each, records.header(each), made, permitted))
+            raise DecodeError(f"no permit that is held here allows the version {version_id.hex()[:16]}")
+        found.append(Version(version_id, records.header(version_id), made, permitted))
         waiting.extend(i for i in made.inputs if i not in seen)
         seen.update(made.inputs)
     return found

@@ -234,7 +234,7 @@ def _dataset(named: DatasetForm) -> dict[str, Json]:
 
 def _namespace(text: str) -> str:
     """Write each other byte as `=XX`. One namespace that Marquez cannot read breaks its list of all namespaces."""
-    spelled = _NOT_IN_A_NAMESPACE.sub(lambda found: "=" + found[0].encode().hex("=").upper(), text)
+    spelled = _NOT_IN_A_NAMESPACE.sub(lambda match: "=" + match[0].encode().hex("=").upper(), text)
     if len(spelled) <= NAMESPACE_CHARS_MAX:
         return spelled
     return spelled[: NAMESPACE_CHARS_MAX - 16] + sha256(spelled.encode()).hex()[:16]

@@ -546,22 +546,22 @@ class Setting:
 
 def settings() -> Iterator[Setting]:
     """Yield every key, in the order of the file."""
-    for each in fields(Config):
-        if each.name == "peers":
+    for setting in fields(Config):
+        if setting.name == "peers":
             yield Setting(
                 "peers", '"NODE"', Written.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
             )
             continue
-        known, (*above, key) = fields_of(Config)[each.name], _key(each.name)
+        known, (*above, key) = fields_of(Config)[setting.name], _key(setting.name)
         notes = get_args(known.form)
-        example = next((note.value for note in notes if isinstance(note, _Example)), each.default)
+        example = next((note.value for note in notes if isinstance(note, _Example)), setting.default)
         yield Setting(
             table="".join(above),
             key=key,
             form=Written.of(known.form).wanted,
             meaning=" ".join(note for note in notes if isinstance(note, str)),
-            default=literal(each.default) if each.default not in (MISSING, None, "", ()) else "",
-            example="" if example == each.default else literal(example),
+            default=literal(setting.default) if setting.default not in (MISSING, None, "", ()) else "",
+            example="" if example == setting.default else literal(example),
             is_required=known.required,
         )
 
@@ -638,11 +638,11 @@ def format_config(config: Config) -> str:
     """The text of a `node.toml` with a comment for every key, from which `read_config` reads the same."""
     lines: list[str] = [_HEADING]
     table = ""
-    for each in fields(config):
-        value, notes = getattr(config, each.name), get_args(fields_of(Config)[each.name].form)
-        if (each.name, value) == ("wait_default_s", each.default):
+    for setting in fields(config):
+        value, notes = getattr(config, setting.name), get_args(fields_of(Config)[setting.name].form)
+        if (setting.name, value) == ("wait_default_s", setting.default):
             continue
-        if each.name == "peers":
+        if setting.name == "peers":
             lines += [
                 f"# {_PEERS}",
                 "[peers]",
@@ -650,7 +650,7 @@ def format_config(config: Config) -> str:
             ]
             lines += [] if value else [f"# {_PEERS_EXAMPLE}"]
             continue
-        *above, key = _key(each.name)
+        *above, key = _key(setting.name)
         if above and above != [table]:
             table = above[0]
             is_set = any(
@@ -660,7 +660,7 @@ def format_config(config: Config) -> str:
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
         lines += [f"# {note}" for note in notes if isinstance(note, str)]
         example = next((note.value for note in notes if isinstance(note, _Example)), None)
-        shown = example is not None and value == each.default
+        shown = example is not None and value == setting.default
         lines.append(f"# {key} = {literal(example)}\n" if shown else f"{key} = {literal(value)}\n")
     return "\n".join(lines) + "\n"
 

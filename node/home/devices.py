@@ -265,7 +265,7 @@ def _readings(output: bytes, key: PublicKey) -> list[bytes]:
         found.append(base64.urlsafe_b64decode(re.sub(rb"^vault:v\d+:", b"", output.strip()) + b"=="))
     if key.suite != P256:
         return found
-    for each in tuple(found):
+    for signature in tuple(found):
         with suppress(ValueError, OverflowError):
-            found.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(each)))
+            found.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(signature)))
     return [low_s(each) for each in found]

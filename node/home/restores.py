@@ -73,7 +73,7 @@ def undone(home: Home, since: int = 0) -> list[str]:
     """
     restores = read_restores(home)
     said: list[str] = []
-    for place, each in enumerate(restores):
+    for place, restore in enumerate(restores):
         confirmed = next((later.confirmed for later in restores[place:] if later.confirmed), 0)
         if 0 < confirmed < since:
             continue
@@ -82,7 +82,7 @@ def undone(home: Home, since: int = 0) -> list[str]:
             if confirmed
             else "The operator has not confirmed its lists and credentials."
         )
-        said.append(f"{undone_by(each)} {state}")
+        said.append(f"{undone_by(restore)} {state}")
     return said
 
 

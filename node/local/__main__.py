@@ -26,8 +26,8 @@ IDLE_S: Final = 600.0
 def main(words: Sequence[str]) -> int:
     action, home, lock = words[0], Path(words[1]), int(words[2])
 
-    def say(**said: Any) -> None:
-        print(json.dumps(said), flush=True)  # noqa: T201
+    def say(**fields: Any) -> None:
+        print(json.dumps(fields), flush=True)  # noqa: T201
         # Nobody reads more, and the next process may look at the node.
         os.dup2(2, 1)
         os.close(lock)

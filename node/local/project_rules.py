@@ -127,11 +127,11 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
 def _without_reviews(policy: Policy) -> Policy:
     """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
     rules, sentences = policy.rules, dict(policy.sentences)
-    for each in reversed(examine(rules).written):
-        if any(need.code in (CODE_REVIEW, VOUCHER) for need in each.rule.effects.needs):
-            tokens = each.statement.tokens
+    for passage in reversed(examine(rules).written):
+        if any(need.code in (CODE_REVIEW, VOUCHER) for need in passage.rule.effects.needs):
+            tokens = passage.statement.tokens
             rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
-            sentences.pop(each.rule.id, None)
+            sentences.pop(passage.rule.id, None)
     return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
 
 

@@ -85,8 +85,8 @@ def follow_audit_mode(core: Core, governed: Mapping[str, Any] | None = None) -> 
         else:
             signed, home = wish, own.home
             is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
-            for each in filter(_can_state, core.coalitions):
-                _sign(each, wish, is_first=is_first and not controls(each.store, "audit_mode"))
+            for coalition in filter(_can_state, core.coalitions):
+                _sign(coalition, wish, is_first=is_first and not controls(coalition.store, "audit_mode"))
         for kept in (each.observed for each in core.coalitions):
             if isinstance(kept, SignedAuditMode):
                 kept.signed, kept.followed = signed, state

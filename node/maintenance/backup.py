@@ -344,8 +344,8 @@ def restoring(target: Home) -> Generator[Home, None, None]:
             if is_own:
                 target.path.chmod(0o700)
                 # The settings come last: no node starts without them.
-                for each in sorted(home.path.iterdir(), key=lambda each: each == home.config):
-                    each.replace(target.path / each.name)
+                for path in sorted(home.path.iterdir(), key=lambda path: path == home.config):
+                    path.replace(target.path / path.name)
                 return
             if target.path.exists():
                 (target.path / ".gitignore").unlink(missing_ok=True)

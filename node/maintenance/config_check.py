@@ -66,12 +66,12 @@ def check_home(home: Home) -> Checked:
     for error in unreadable(home).values():
         raise error
     files: list[CoalitionFile] = []
-    for each in taken_part_in(home):
+    for membership in taken_part_in(home):
         try:
-            verified(each.file)
+            verified(membership.file)
         except ConfigError as exc:
-            raise ConfigError(f"{each.home.coalition}: {exc}") from exc
-        files.append(each.file)
+            raise ConfigError(f"{membership.home.coalition}: {exc}") from exc
+        files.append(membership.file)
     _compare_members(files, config, document)
     # The settings are for all coalitions, so it is enough that one knows a name.
     purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
@@ -104,9 +104,9 @@ def _compare_card(home: Home, config: Config, document: TomlDocument) -> None:
         # The card may have been moved away. The home needs it only for the next signature.
         return
     card = read_card(home.card)
-    for key, said, on_card in (("member", config.member, card.member), ("node", config.node, card.node)):
-        if said != on_card:
-            raise document.error((key,), f"{said} is not on the card beside it; did you mean {on_card}?")
+    for key, setting, on_card in (("member", config.member, card.member), ("node", config.node, card.node)):
+        if setting != on_card:
+            raise document.error((key,), f"{setting} is not on the card beside it; did you mean {on_card}?")
 
 
 def _compare_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:

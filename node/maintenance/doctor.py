@@ -63,8 +63,8 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
     ]
     for place, (_, problem) in out.items():
         found += [replace(each, about=f"in {names[place]}") for each in _why_out(place, problem, clock)]
-    for place, each in every.items():
-        if each.part == "left" and each not in parts and not place.left.exists():
+    for place, belonging in every.items():
+        if belonging.part == "left" and belonging not in parts and not place.left.exists():
             said = "this organization is not a member in the coalition's newest epoch. If that is right, confirm it"
             leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
             found.append(warning("membership", said, leave, about=f"in {names[place]}"))

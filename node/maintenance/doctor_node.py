@@ -229,10 +229,12 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("log", said, "comity node status")
     else:
         yield ok("log", said)
-    for each in log["witnesses"]:
-        if each["problem"]:
-            said = f"this witness has cosigned {each['size']} of {log['size']} records: {each['problem']}"
-            yield warning("log", said, "comity node status --json", about=each["witness"])
+    for witness in log["witnesses"]:
+        if witness["problem"]:
+            said = (
+                f"this witness has cosigned {witness['size']} of {log['size']} records: {witness['problem']}"
+            )
+            yield warning("log", said, "comity node status --json", about=witness["witness"])
 
 
 def credentials(examined: Examination) -> Iterator[DoctorFinding]:
@@ -375,19 +377,21 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             "policies", f"the assets that were written under an earlier policy are not known: {exc}"
         )
         return
-    for each in found:
-        if each.columns:
+    for version in found:
+        if version.columns:
             said = (
                 "it was written under an earlier policy, and holds columns that the policy in force withholds: "
-                f"{', '.join(each.columns)}. Copies at partners hold them, too, until you materialize it again"
+                f"{', '.join(version.columns)}. Copies at partners hold them, too, until you materialize it again"
             )
-            name = shlex.quote(each.asset.partition("/")[2])
+            name = shlex.quote(version.asset.partition("/")[2])
             command = f"dagster asset materialize -f definitions.py --select {name}"
-            made_by = command if each.orchestrator == "dagster" else ""
-            yield warning("policies", said, made_by, about=each.asset)
-        if each.members:
-            said = f"{', '.join(each.members)} can read a copy, and the policy in force does not allow that"
-            yield warning("published", f"{said}: remove the copy", about=each.asset)
+            made_by = command if version.orchestrator == "dagster" else ""
+            yield warning("policies", said, made_by, about=version.asset)
+        if version.members:
+            said = (
+                f"{', '.join(version.members)} can read a copy, and the policy in force does not allow that"
+            )
+            yield warning("published", f"{said}: remove the copy", about=version.asset)
 
 
 CHECKS: Final[tuple[Check, ...]] = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated)

@@ -43,8 +43,8 @@ def write_roots(home: Home, file: CoalitionFile) -> None:
     """
     folder = home.roots_of(0).parent
     with translated(folder, "made"):
-        for each in (home.further, home.folder, folder) if home.within else (folder,):
-            each.mkdir(mode=0o700, exist_ok=True)
+        for directory in (home.further, home.folder, folder) if home.within else (folder,):
+            directory.mkdir(mode=0o700, exist_ok=True)
     texts = {home.roots_of(number): file.roots(number) for number in range(len(file.epochs))}
     for path, roots in (texts | {home.roots: file.roots()}).items():
         text = format_roots(roots).encode()

@@ -148,18 +148,32 @@ def renew(
     staged = {name: SigningKey.from_seed(seed) for name, seed in seeds.items()}
     newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
     signed: list[_Signed] = []
-    for each, author in authors.items():
-        certificate = (keeps and valid[each]) or certify(
+    for coalition_hand, author in authors.items():
+        certificate = (keeps and valid[coalition_hand]) or certify(
             author, newer, now(), days=days, number=sequence_number()
         )
         own = [record for record in wanted if record.header.coalition == author.coalition]
-        signed.append(_sign(each, author, (card, newer), certificate, Held(held[each].counting, own), taken))
+        signed.append(
+            _sign(
+                coalition_hand,
+                author,
+                (card, newer),
+                certificate,
+                Held(held[coalition_hand].counting, own),
+                taken,
+            )
+        )
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
-    for each, its in zip(authors, signed, strict=True):
-        _keep(each.home, each.coalition(), newer, (its.certificate, *its.anew.values(), *its.back))
+    for coalition_hand, its in zip(authors, signed, strict=True):
+        _keep(
+            coalition_hand.home,
+            coalition_hand.coalition(),
+            newer,
+            (its.certificate, *its.anew.values(), *its.back),
+        )
         if running:
-            _tell(each, (its.certificate, *its.anew.values()))
+            _tell(coalition_hand, (its.certificate, *its.anew.values()))
     write_card(hand.home.card, newer)
     _put_in_place(hand.home, names, taken)
     anew = {was: new for each in signed for was, new in each.anew.items()}
@@ -353,16 +367,16 @@ def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
     return True
 
 
-def _in_force(found: Sequence[SignedRecord], back: Container[bytes]) -> list[SignedRecord]:
+def _in_force(records: Sequence[SignedRecord], back: Container[bytes]) -> list[SignedRecord]:
     newest: dict[tuple[str, str], int] = {}
-    for record in found:
+    for record in records:
         header = record.header
         if header.name:
             newest[header.kind, header.name] = max(newest.get((header.kind, header.name), 0), header.number)
     at = now()
     return [
         record
-        for record in found
+        for record in records
         if record.id not in back
         and getattr(decode_body(record), "not_after", 0) not in range(1, at)
         # All credentials of one subject count. If other records share a name, only the newest counts.

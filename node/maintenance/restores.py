@@ -112,7 +112,7 @@ def after_restore(home: Home) -> AfterRestore:
         for record in holdings.every(Credential)
         if record.member == config.member and (state := _state(restores, taken, holdings, record))
     ]
-    listed.sort(key=lambda each: (each.subject, each.coalition))
+    listed.sort(key=lambda credential: (credential.subject, credential.coalition))
     taken_back = [each for each in listed if each.state != "waits"]
     if last is None:
         return AfterRestore(taken_back=taken_back)
@@ -174,18 +174,18 @@ def _lists(holdings: Holdings, member: str) -> Iterator[str]:
     """The whole ids of the lists that the policies of a coalition name."""
     governance = holdings.governance()
     for bundle in governance.bundles if governance is not None else ():
-        for each in obligations_of(bundle.policy.rules, PolicyNames.of(bundle.policy, None)):
-            if each.obligation.code in LISTS:
-                name = asset_spelled(str(each.obligation.parameters.get("list")))
+        for demand in obligations_of(bundle.policy.rules, PolicyNames.of(bundle.policy, None)):
+            if demand.obligation.code in LISTS:
+                name = asset_spelled(str(demand.obligation.parameters.get("list")))
                 yield name if name.partition("/")[0] in holdings.domains else f"{member}/{name}"
 
 
 def _waiting_lists(every: Sequence[Membership], config: Config, last: Restore, lists: set[str]) -> list[str]:
     """The lists that have a version, and none that was made after the restore."""
     is_new: dict[str, bool] = {}
-    for each in every if lists else ():
-        if (path := each.home.store_at(config.store)).exists():
-            with history(path, each.file.coalition or b"") as store:
+    for membership in every if lists else ():
+        if (path := membership.home.store_at(config.store)).exists():
+            with history(path, membership.file.coalition or b"") as store:
                 for asset, version in store.newest_versions().items():
                     if asset in lists and (made := store.find(version)) is not None:
                         is_new[asset] = is_new.get(asset, False) or last.predates(made.signed())
@@ -216,15 +216,17 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
             "this list may be out of date: steps that use it wait until it is materialized again or confirmed"
         )
         yield warning("restore", said, command, about=name)
-    for each in (*found.credentials, *found.taken_back):
-        named = f"the credential {each.credential[:16]} in {each.coalition}"
-        if each.state == "waits":
+    for credential in (*found.credentials, *found.taken_back):
+        named = f"the credential {credential.credential[:16]} in {credential.coalition}"
+        if credential.state == "waits":
             said = (
                 f"{named} may have been revoked or suspended: it waits until it is issued again or confirmed"
             )
-            yield warning("restore", said, command, about=each.subject)
+            yield warning("restore", said, command, about=credential.subject)
         else:
-            said = f"this node treats {named} as {each.state}, and the record that says so there is lost"
-            yield warning("restore", said, revoking(home, each), about=each.subject)
+            said = (
+                f"this node treats {named} as {credential.state}, and the record that says so there is lost"
+            )
+            yield warning("restore", said, revoking(home, credential), about=credential.subject)
     if found == AfterRestore():
         yield ok("restore", "nothing waits because of a restore")

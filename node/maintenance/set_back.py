@@ -30,9 +30,9 @@ record was witnessed, or written before the store was found to be a copy."""
 
 def _stopped(home: Home, config: Config) -> list[tuple[str, bytes, int]]:
     found: list[tuple[str, bytes, int]] = []
-    for each in home.coalitions():
+    for place in home.coalitions():
         # The store may be missing, or of a release without logs.
-        with suppress(StoreError), reading(each.store_at(config.store)) as connection:
+        with suppress(StoreError), reading(place.store_at(config.store)) as connection:
             found += connection.execute(_STOPPED)
     return found
 

@@ -58,11 +58,11 @@ class _Share:
     def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
         """The starts by asset, partition and run, the oldest first."""
         found: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
-        for each in only(Start, self.records):
-            body = each.body
+        for start in only(Start, self.records):
+            body = start.body
             listed = (item.partition for group in self.groups(body.asset) for item in group.items)
             for partition in filter(body.covers, listed) if body.last else (body.partition,):
-                found[body.asset, partition, body.run.run].append(each)
+                found[body.asset, partition, body.run.run].append(start)
         return dict(found)
 
     def groups(self, asset: str) -> list[ItemClass]:
@@ -80,17 +80,17 @@ def repair_twins(core: Core) -> None:
     """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
     cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
     steps: dict[frozenset[bytes], list[_Share]] = {}
-    for each in cores:
-        _unharmed(each, "intent", partial(_end_undecided, each))
-        _unharmed(each, "start", partial(steps.update, _unfinished(each)))
+    for coalition in cores:
+        _unharmed(coalition, "intent", partial(_end_undecided, coalition))
+        _unharmed(coalition, "start", partial(steps.update, _unfinished(coalition)))
     for shares in steps.values():
         for source, other in permutations(shares, 2):
             _unharmed(other.core, "actuation", partial(_repair_versions, source, other))
             _unharmed(other.core, "actuation", partial(_repair_discards, source, other))
         for other in shares[1:]:
             _unharmed(other.core, "start", partial(_repair_starts, shares[0], other))
-    for each in cores:
-        _unharmed(each, "observation", partial(_repair_checks, each))
+    for coalition in cores:
+        _unharmed(coalition, "observation", partial(_repair_checks, coalition))
 
 
 def _unharmed(core: Core, kind: str, repair: Callable[[], object]) -> None:
@@ -170,8 +170,8 @@ def _repair_versions(source: _Share, other: _Share) -> None:
             other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
         )
         _written(other.core, "actuation", asset)
-        for each in versions:
-            pass_on(source.core, each)
+        for version in versions:
+            pass_on(source.core, version)
 
 
 def _form_of(made: Actuation, other: _Share, start: str) -> ActuationForm:
@@ -256,8 +256,8 @@ def _repair_checks(core: Core) -> None:
             continue
         for other, twin in core.coalitions.twins(core, made):
             there = checks_of(other, twin)
-            for check, said in checks_of(core, made).items():
-                if (last := _last_beyond(said, there.get(check, []))) is not None:
+            for check, observations in checks_of(core, made).items():
+                if (last := _last_beyond(observations, there.get(check, []))) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
                     place, passed = twin.body.partition, last.header.outcome == "passed"
                     checked(other, CheckForm(twin.body.asset, twin.id.hex(), check, passed, place, severity))

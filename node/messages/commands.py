@@ -47,11 +47,11 @@ def for_coalition(text: str, label: str) -> str:
 def completed(text: str, commands: Collection[str], option: str, value: Callable[[], str]) -> str:
     """Add an option to some commands in a text, unless they have it. Nothing is added if its value is empty."""
 
-    def complete(found: re.Match[str]) -> str:
-        name = next((each for each in (found[1] + (found[2] or ""), found[1]) if each in commands), "")
-        rest = _END.split(text[found.end() :], maxsplit=1)[0]
+    def complete(match: re.Match[str]) -> str:
+        name = next((each for each in (match[1] + (match[2] or ""), match[1]) if each in commands), "")
+        rest = _END.split(text[match.end() :], maxsplit=1)[0]
         if not name or f" {option} " in rest or not (given := value()):
-            return found[0]
-        return f"comity {name} {option} {word(given)}{found[0].removeprefix(f'comity {name}')}"
+            return match[0]
+        return f"comity {name} {option} {word(given)}{match[0].removeprefix(f'comity {name}')}"
 
     return _COMMAND.sub(complete, text)

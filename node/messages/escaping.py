@@ -52,7 +52,7 @@ def visible_word(text: str) -> str:
 
     Without these escapes, a text could fill a line with blanks.
     """
-    return _SPACES.sub(lambda found: r"\x20" * len(found.group()), visible(text))
+    return _SPACES.sub(lambda match: r"\x20" * len(match.group()), visible(text))
 
 
 def named(text: str) -> str:
@@ -68,13 +68,13 @@ def word(text: object) -> str:
     return shlex.quote(str(text))
 
 
-def _escaped(found: re.Match[str]) -> str:
-    character = found[0]
+def _escaped(match: re.Match[str]) -> str:
+    character = match[0]
     return character if is_visible(character) else character.encode("unicode_escape").decode("ascii")
 
 
-def _json_escaped(found: re.Match[str]) -> str:
-    character = found[0]
+def _json_escaped(match: re.Match[str]) -> str:
+    character = match[0]
     return character if character == "\n" or is_visible(character) else json.dumps(character)[1:-1]
 
 

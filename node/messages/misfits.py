@@ -26,8 +26,8 @@ _NAMES: Final = ("asset", "step", "name", "code", "run")
 """Fields by which people know an entry of a list, the best first."""
 
 
-def _types(found: str) -> str:
-    return " or ".join(_TYPES.get(each, each) for each in found.split(" | "))
+def _types(union: str) -> str:
+    return " or ".join(_TYPES.get(each, each) for each in union.split(" | "))
 
 
 _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (

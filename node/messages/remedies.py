@@ -53,13 +53,13 @@ def _known(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str,
 
 def _filled(words: list[str], known: Mapping[str, str]) -> list[str]:
     filled: list[str] = []
-    for before, each in zip(["", *words], words, strict=False):
-        if before == "--partition" and each == "KEY":
+    for before, argument in zip(["", *words], words, strict=False):
+        if before == "--partition" and argument == "KEY":
             filled.append(known.get("PARTITION", "PARTITION"))
-        elif before == _OF_OUTPUT and each == "ASSET":
-            filled.append(known.get(_OF_OUTPUT, each))
+        elif before == _OF_OUTPUT and argument == "ASSET":
+            filled.append(known.get(_OF_OUTPUT, argument))
         else:
-            filled.append(known.get(each, each) if each in _OURS else each)
+            filled.append(known.get(argument, argument) if argument in _OURS else argument)
     of_version = words[:2] in (["comity", "lineage"], ["comity", "verification"]) and "ASSET" in words
     if of_version and "PARTITION" in known and "--partition" not in words:
         filled += ["--partition", known["PARTITION"]]

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from comity.node.client.version_answers import VouchedData
 
 
-def vouched_rows(found: Iterable[Vouching]) -> list[VouchedData]:
+def vouched_rows(vouchings: Iterable[Vouching]) -> list[VouchedData]:
     return [
         {
             "asset": each.asset,
@@ -26,7 +26,7 @@ def vouched_rows(found: Iterable[Vouching]) -> list[VouchedData]:
             "until": each.by.record.body.not_after,
             "voucher": each.by.record.id.hex(),
         }
-        for each in found
+        for each in vouchings
     ]
 
 

@@ -89,8 +89,8 @@ def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> Non
     """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
     first = core.coalitions.first
     with first.store.batch():
-        for asked, said in zip((form, *form.also), (answer, *answer.also), strict=False):
-            place, record = asked.dataset, bytes.fromhex(said.actuation)
+        for asked, reply in zip((form, *form.also), (answer, *answer.also), strict=False):
+            place, record = asked.dataset, bytes.fromhex(reply.actuation)
             made = core.coalitions.holder(record, core).holdings.get(record, Actuation)
             if made is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
                 slot = (made.header.realm, made.body.asset, made.body.partition)
@@ -102,18 +102,18 @@ def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
     """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
     codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
     count = 0
-    for each, intent in together(core, id_in_form(form.intent, "intent")):
-        permits = [said.id for said in each.holdings.about(intent) if isinstance(said.body, Permit)]
+    for coalition, intent in together(core, id_in_form(form.intent, "intent")):
+        permits = [said.id for said in coalition.holdings.about(intent) if isinstance(said.body, Permit)]
         begun = [
             said
             for permit in permits
-            for said in only(Start, each.holdings.under(permit))
-            if (said.member, said.body.run.run) == (each.identity.member, form.run[:RUN_CHARS])
+            for said in only(Start, coalition.holdings.under(permit))
+            if (said.member, said.body.run.run) == (coalition.identity.member, form.run[:RUN_CHARS])
         ]
-        begun.sort(key=lambda said: (said.header.at, said.body.attempt))
+        begun.sort(key=lambda start: (start.header.at, start.body.attempt))
         newest = {(said.body.asset, said.body.partition): said.id for said in begun}
         if newest:
-            _add_failure(each, list(newest.values()), codes)
+            _add_failure(coalition, list(newest.values()), codes)
         count += len(newest)
     return FailureAnswer(count)
 

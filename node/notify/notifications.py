@@ -87,16 +87,16 @@ def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None
             refused[row.intent.hex()] = views.intent_row(core, record)
     settled: dict[str, Json] = {}
     approved: set[str] = set()
-    for each in known:
-        if _UNASKED in each:
+    for name in known:
+        if _UNASKED in name:
             continue
-        record = core.holdings.get(bytes.fromhex(each), Intent)
+        record = core.holdings.get(bytes.fromhex(name), Intent)
         if record is None:
             continue
         if _is_settled(core, record):
-            settled[each] = views.intent_row(core, record)
-        elif each not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
-            approved.add(each)
+            settled[name] = views.intent_row(core, record)
+        elif name not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
+            approved.add(name)
     found = {f"{each.actuation.hex()} {each.state}": each.actuation for each in own_wrong(core)}
     fresh = [each for each in found if wrong is not None and each not in wrong][:WRONG_MAX]
     return Situation(

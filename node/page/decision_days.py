@@ -94,10 +94,10 @@ def _permits_of(core: Core, day: int) -> Iterator[SignedRecord]:
     """The permits of a day, the newest first."""
     before = ((day + 1) * DAY_S, b"")
     while found := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
-        for each in found:
-            if each.header.at < day * DAY_S:
+        for permit in found:
+            if permit.header.at < day * DAY_S:
                 return
-            yield each
+            yield permit
         before = (found[-1].header.at, found[-1].id)
 
 

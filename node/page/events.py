@@ -39,8 +39,8 @@ class EventStream(Response):
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         with ExitStack() as stack:
             watches = self._watches()
-            for each in watches:
-                stack.enter_context(each.watching())
+            for watch in watches:
+                stack.enter_context(watch.watching())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_until_gone, receive, nursery.cancel_scope)
                 await self._tell(send, watches)

@@ -151,11 +151,11 @@ def _state(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> A
         not said["votes"] and "your node does not vote now",
         0 < ends < said["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
     ]
-    for each in said["members"]:
-        problem = each["problem"] or ("" if each["connected"] else "it cannot be reached")
-        found.append(problem and f"{each['member']}: {problem}")
+    for member in said["members"]:
+        problem = member["problem"] or ("" if member["connected"] else "it cannot be reached")
+        found.append(problem and f"{member['member']}: {problem}")
         found.append(
-            each["misbehaviour"]["count"] > 0 and f"{each['member']} has signed contradicting records"
+            member["misbehaviour"]["count"] > 0 and f"{member['member']} has signed contradicting records"
         )
     witnesses = log["witnesses"] if (log := said.get("log")) else []
     found += [f"witness {each['witness']}: {each['problem']}" for each in witnesses if each["problem"]]

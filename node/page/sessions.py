@@ -88,14 +88,14 @@ class Sessions:
         if found is None:
             return None
         role, _ = self._codes.pop(found)
-        self._make_room(lambda each: each.role == role and not each.subject, SESSIONS_MAX)
+        self._make_room(lambda session: session.role == role and not session.subject, SESSIONS_MAX)
         return self._begin(role, "")
 
     def admit(self, subject: str, until: float) -> Session:
         """Open a session for a person whom the provider has confirmed. It ends at `until`, unless `confirm` follows."""
         self._forget()
-        self._make_room(lambda each: each.subject == subject, LOGINS_EACH_MAX)
-        self._make_room(lambda each: bool(each.subject), LOGINS_MAX)
+        self._make_room(lambda session: session.subject == subject, LOGINS_EACH_MAX)
+        self._make_room(lambda session: bool(session.subject), LOGINS_MAX)
         session = self._begin("operator", subject)
         self.confirm(session, until)
         return session

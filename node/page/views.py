@@ -59,13 +59,20 @@ def waiting(core: Core, public: str) -> Json:
         Refused: `form_invalid`.
     """
     rows, count, listed = list[Json](), 0, set[str]()
-    for each in dict.fromkeys((core, *core.coalitions.present())):
+    for coalition in dict.fromkeys((core, *core.coalitions.present())):
         # Held runs, and the copies of a version, are known in several coalitions.
-        found = [row for row in waiting_list.everything(each) if row["intent"] or _work(row) not in listed]
+        found = [
+            row for row in waiting_list.everything(coalition) if row["intent"] or _work(row) not in listed
+        ]
         listed |= {_work(row) for row in found if not row["intent"]}
         count += len(found)
-        where = {"coalition": each.name if core.coalitions.are_several else "", "elsewhere": each is not core}
-        rows += [row | where for row in _for_person(each, waiting_list.shortened(each, found), public)]
+        where = {
+            "coalition": coalition.name if core.coalitions.are_several else "",
+            "elsewhere": coalition is not core,
+        }
+        rows += [
+            row | where for row in _for_person(coalition, waiting_list.shortened(coalition, found), public)
+        ]
     proposed = [each for each in proposals(core) if each["state"] in ("signing", "ballot")]
     told = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
     return told | _wrong(core) | _here(core) | {"has_tables": bool(tables_in_force(core.holdings))}
@@ -156,9 +163,9 @@ def told(core: Core, name: str) -> Json:
         Refused: as `why`.
     """
     found = why(core, name)
-    for each in cast("list[Any]", found["intents"]):
-        asked = core.holdings.get(bytes.fromhex(each["intent"]["intent"]), Intent)
-        each["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
+    for request in cast("list[Any]", found["intents"]):
+        asked = core.holdings.get(bytes.fromhex(request["intent"]["intent"]), Intent)
+        request["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
     return found | {"codes": codes_in(found)} | _here(core)
 
 
@@ -244,11 +251,11 @@ def _codes(value: Any) -> Iterable[str]:
             yield held["code"]
         if isinstance(held.get("votes"), Mapping):
             yield from (word for word in held["votes"].values() if isinstance(word, str))
-        for each in held.values():
-            yield from _codes(each)
+        for part in held.values():
+            yield from _codes(part)
     elif isinstance(value, list | tuple):
-        for each in cast("list[Any]", value):
-            yield from _codes(each)
+        for part in cast("list[Any]", value):
+            yield from _codes(part)
 
 
 def credentials_elsewhere(core: Core, public: str) -> Json:

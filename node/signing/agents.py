@@ -177,12 +177,18 @@ class Owner:
                 f"{delegator.subject} has delegated to {row['subject']}, and signs this, too: give that key with --key."
                 " `comity agent suspend` also works with the organization's key"
             )
-        for each in hand.reader().credentials():
-            if each["state"] in USABLE[:2] and each["key"]["value"] == delegator.key.value.hex():
-                above = hand.credential(each["credential"])
-                times = max(body.not_before, each["not_before"]), min(body.not_after, each["not_after"])
+        for credential in hand.reader().credentials():
+            if credential["state"] in USABLE[:2] and credential["key"]["value"] == delegator.key.value.hex():
+                above = hand.credential(credential["credential"])
+                times = (
+                    max(body.not_before, credential["not_before"]),
+                    min(body.not_after, credential["not_after"]),
+                )
                 within = msgspec.structs.replace(body, not_before=times[0], not_after=times[1])
-                if each["subject"] == delegator.subject and widened(within, credential_body(above)) is None:
+                if (
+                    credential["subject"] == delegator.subject
+                    and widened(within, credential_body(above)) is None
+                ):
                     return replace(self._delegator, authority=above.id, coalition=coalition), within
         raise ConfigError(
             f"{delegator.subject} has no credential in force that allows as much as {row['subject']} had"

@@ -118,7 +118,7 @@ def _input_form(text: str) -> InputForm:
     return InputForm(asset, partition)
 
 
-def shown_intent(said: IntentDetails, record: SignedRecord) -> IntentDetails:
+def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails:
     """An intent as the node shows it, with everything that is signed taken from the record itself.
 
     Raises:
@@ -126,7 +126,7 @@ def shown_intent(said: IntentDetails, record: SignedRecord) -> IntentDetails:
     """
     body = intent_body(record)
     return {
-        **said,
+        **details,
         "intent": record.id.hex(),
         "member": record.header.member,
         "at": record.header.at,

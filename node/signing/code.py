@@ -169,19 +169,19 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
     pieces: list[Piece] = []
     of_command = [_of_command(chosen)] if chosen.command else []
     for wanted in filter(None, (exact, *([each] for each in paths if "*" in each))):
-        for found in of_command or sources_in(chosen.checkout, wanted, chosen.files):
+        for source in of_command or sources_in(chosen.checkout, wanted, chosen.files):
             # The code may give only the end of a name, or none.
-            start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", found.digest
-            for name in found.assets or wanted:
+            start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", source.digest
+            for name in source.assets or wanted:
                 asset = f"{writer}/{asset_spelled(start + name.removeprefix(start))}"
                 pattern = asset if wanted is exact else f"{writer}/{asset_spelled(wanted[0])}"
                 look = {
                     "asset": asset.removeprefix(f"{_ANYBODY}/"),
                     "digest": digest.hex(),
-                    "files": list(found.files),
+                    "files": list(source.files),
                 }
                 held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
-                pieces.append(Piece(held_for, digest, found.lists, cast("CodeLook", look)))
+                pieces.append(Piece(held_for, digest, source.lists, cast("CodeLook", look)))
     return pieces
 
 
@@ -277,17 +277,23 @@ def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
     if is_offline:
         return Plan([(hand, holder, pieces)])
     refused: list[str] = []
-    for each in hands:
-        own = next((one for one in held if one.header.coalition == each.coalition_id()), None)
+    for coalition_hand in hands:
+        own = next((one for one in held if one.header.coalition == coalition_hand.coalition_id()), None)
         form = CodeForm(credential=own.id.hex() if own is not None else "", claim=signing.claim)
-        found = _of_intent(each, asked, form) if asked is not None else _asked(each, pieces, form)
+        found = (
+            _of_intent(coalition_hand, asked, form)
+            if asked is not None
+            else _asked(coalition_hand, pieces, form)
+        )
         # A coalition must not learn the names of assets that it has no say on.
         found = [one for one in found if one.look["is_decided_here"] or not hand.home.has_several]
-        lacks = "" if own else f"the holder has no credential in the coalition {each.coalition().name}"
+        lacks = (
+            "" if own else f"the holder has no credential in the coalition {coalition_hand.coalition().name}"
+        )
         problems = [lacks or _problem(one, held[0], signing) for one in found]
         refused += [f"{one.look['asset']}: {why}" for one, why in zip(found, problems, strict=True) if why]
         if own is not None and (usable := [one for one, why in zip(found, problems, strict=True) if not why]):
-            plan.parts.append((each, holder_under(holder, own), usable))
+            plan.parts.append((coalition_hand, holder_under(holder, own), usable))
     exact = {each.pattern for each in pieces if "*" not in each.pattern and named is None}
     if not plan.parts or exact - {each.pattern for each in plan.pieces}:
         why = "; ".join(refused[:8]) or "no coalition of this node decides on these assets"
@@ -395,21 +401,21 @@ def take_back(
         )
     digests, left = {each.hex() for each in header.subject}, list[str]()
     signed: list[tuple[Hand, SignedRecord, Sequence[str]]] = []
-    for each in _hands(hand):
-        rows = each.reader().code_statements()
+    for coalition_hand in _hands(hand):
+        rows = coalition_hand.reader().code_statements()
         mine = [row for row in rows if (row["key"], row["claim"]) == (header.key.hex(), body.claim)]
         same = {
             row["record"]: row for row in mine if (row["at"], row["assets"]) == (header.at, assets_of(body))
         }
         under = {one: row["credential"] for one, row in same.items() if row["state"] != "withdrawn"}
-        if each.coalition_id() == header.coalition and record.id.hex() not in same:
+        if coalition_hand.coalition_id() == header.coalition and record.id.hex() not in same:
             under[record.id.hex()] = (header.authority or b"").hex()
         others = (row for row in mine if row["record"] not in same and row["state"] == "counts")
         left += [row["record"] for row in others if not digests.isdisjoint(row["digests"])]
         for some in _portions(list(under)):
-            own = next((one for one in held if one.header.coalition == each.coalition_id()), None)
-            signer = holder_under(holder, own or each.credential(under[some[0]]))
-            signed.append((each, withdrawal(signer, *some), some))
+            own = next((one for one in held if one.header.coalition == coalition_hand.coalition_id()), None)
+            signer = holder_under(holder, own or coalition_hand.credential(under[some[0]]))
+            signed.append((coalition_hand, withdrawal(signer, *some), some))
     if not signed:
         raise ConfigError(f"{named} was withdrawn already")
     if out is not None and len(signed) > 1:

@@ -45,7 +45,7 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
             revoked = revoked_by(other, member)
             same = (each for each in known_records(other, kind, member) if _holder(each) == _holder(record))
             found += [each for each in same if each.id not in revoked and _is_in_time(each)]
-    return sorted(found, key=lambda each: (each.header.at, each.header.number))
+    return sorted(found, key=lambda credential: (credential.header.at, credential.header.number))
 
 
 def _holder(record: SignedRecord) -> tuple[object, ...]:

@@ -211,7 +211,9 @@ class Hand:
         card = read_card(self.home.card)
         files = (read_coalition(each.coalition) for each in self.home.coalitions())
         keys = [key for f in files if coalition in (None, f.coalition) for key in f.keys_of(card.member)]
-        for key in sorted(keys or [card.organization_key], key=lambda each: each != card.organization_key):
+        for key in sorted(
+            keys or [card.organization_key], key=lambda candidate: candidate != card.organization_key
+        ):
             if key in known:
                 if key not in self.places:
                     self.places[key] = recalled(self.home, known[key])

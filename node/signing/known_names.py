@@ -148,12 +148,12 @@ def unknown_person(hand: Hand, person: str) -> list[str]:
     return _unknown("person or agent", "any credential here", (person,), names)
 
 
-def _of_node(said: Coalition) -> KnownNames:
-    policies = [each for each in said["policies"] if each["held"]]
+def _of_node(coalition: Coalition) -> KnownNames:
+    policies = [each for each in coalition["policies"] if each["held"]]
     rules = [rule for policy in policies for rule in policy.get("assets", ())]
     return KnownNames(
-        domains=tuple(sorted(name for member in said["members"] for name in member["namespaces"])),
-        classes=tuple(each["name"] for each in said["authority_classes"]),
+        domains=tuple(sorted(name for member in coalition["members"] for name in member["namespaces"])),
+        classes=tuple(each["name"] for each in coalition["authority_classes"]),
         purposes=tuple(sorted({each["name"] for policy in policies for each in policy.get("purposes", ())})),
         data_classes=tuple(sorted({rule["data_class"] for rule in rules})),
         patterns=tuple(sorted({rule["pattern"] for rule in rules})),
@@ -195,6 +195,8 @@ def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "")
     hand = Hand.of(home, None, coalition)
     if home is not None:
         hand.require_made()
-    for each in hands_of(hand) if hand.home.undecided else [hand] if hand.home.coalition.exists() else ():
-        members |= each.coalition().in_force
+    for coalition_hand in (
+        hands_of(hand) if hand.home.undecided else [hand] if hand.home.coalition.exists() else ()
+    ):
+        members |= coalition_hand.coalition().in_force
     return tuple(members.values()) or None

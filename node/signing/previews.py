@@ -202,8 +202,8 @@ def end(hand: Hand, left: Remains, organization_key: KeyName | None) -> None:
         for row in each.reader().credentials()
         if row["credential"] in left.credentials
     ]
-    for each, record in signed:
-        each.deliver(record, None)
+    for coalition_hand, record in signed:
+        coalition_hand.deliver(record, None)
     for worker in left.workers:
         revoke(hand.home, worker)
     for intent in left.intents:

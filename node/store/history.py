@@ -164,8 +164,8 @@ class History:
 
     def _all(self, source: str, *values: object) -> list[Stored]:
         found = [each for each in map(_stored, self._run(f"{_PARTS} {source}", values)) if each is not None]
-        for each in found:
-            self.read[each.id] = each
+        for record in found:
+            self.read[record.id] = record
         return found
 
     def between(self, kind: str, since: int, before: int) -> Iterator[Stored]:

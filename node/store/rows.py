@@ -259,14 +259,14 @@ def signature_bytes(record: SignedRecord) -> bytes:
     return pack([[s.key, s.suite, s.value] for s in record.signatures])
 
 
-def cut_page(found: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int) -> FeedPage:
+def cut_page(arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int) -> FeedPage:
     """A page with as many of the found records as fit into `bytes_max` bytes, but at least one if there is one.
 
     It reads at most one record more than it returns.
     """
     records: list[SignedRecord] = []
     position, size = after, 0
-    for arrival, record in found:
+    for arrival, record in arrivals:
         size += len(record.encoded())
         if records and size > bytes_max:
             break

@@ -20,28 +20,28 @@ IN_FORCE: Final = ("in force", "replaced")
 def credentials(core: Core, key: str = "") -> list[AgentCredential]:
     """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
     found: list[tuple[int, AgentCredential]] = []
-    for each in core.coalitions.present():
-        rows = [row for row in node_state.credentials(each) if row["subject_kind"] == "agent"]
+    for coalition in core.coalitions.present():
+        rows = [row for row in node_state.credentials(coalition) if row["subject_kind"] == "agent"]
         continued = {(row["subject"], row.get("previous")) for row in rows}
         for row in rows:
-            if key and (row["member"], row["key"]["value"]) != (each.identity.member, key):
+            if key and (row["member"], row["key"]["value"]) != (coalition.identity.member, key):
                 continue
-            own, *above = chain_of(bytes.fromhex(row["credential"]), each.holdings)
+            own, *above = chain_of(bytes.fromhex(row["credential"]), coalition.holdings)
             reads, makes = parted(row["member"], row["assets"])
             shown: AgentCredential = {
                 **row,
-                "coalition": each.coalition.hex(),
-                "coalition_name": each.name,
+                "coalition": coalition.coalition.hex(),
+                "coalition_name": coalition.name,
                 "delegators": [link.body.subject for link in above],
                 "reads": reads,
                 "makes": makes,
                 "current": (row["subject"], row["credential"]) not in continued,
-                "suspended_until": suspended_until(each, own),
-                "suspensions": len(suspensions(each, own)),
-                "unconfirmed": each.restored.waiting_link(own.id) is not None,
+                "suspended_until": suspended_until(coalition, own),
+                "suspensions": len(suspensions(coalition, own)),
+                "unconfirmed": coalition.restored.waiting_link(own.id) is not None,
             }
             found.append((own.header.number, shown))
-    return [row for _, row in sorted(found, key=lambda each: -each[0])]
+    return [row for _, row in sorted(found, key=lambda pair: -pair[0])]
 
 
 def agents(core: Core) -> list[AgentSummary]:
@@ -61,7 +61,7 @@ def agents(core: Core) -> list[AgentSummary]:
         found[name]["credentials"].append(row)
         if state in IN_FORCE:
             found[name]["state"] = "in force"
-    return sorted(found.values(), key=lambda each: (each["member"] != core.identity.member, each["agent"]))
+    return sorted(found.values(), key=lambda agent: (agent["member"] != core.identity.member, agent["agent"]))
 
 
 def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:

@@ -39,7 +39,7 @@ def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str,
     given = [r for r in only(Attestation, relied.values()) if r.member == intent.member]
     if not given or governance is None:
         return []
-    newest = max(given, key=lambda each: each.header.at)
+    newest = max(given, key=lambda attestation: attestation.header.at)
     if ask is not None:
         t = ask.body.t
     else:

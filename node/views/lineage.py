@@ -147,7 +147,7 @@ def _behind(core: Core, made: VerifiedRecord[Actuation]) -> dict[bytes, dict[byt
     """For each crossing into a version of this organization, the records behind it, each with its core."""
     found: dict[bytes, dict[bytes, Core]] = {}
     for origin, slot in crossed_into(core, made):
-        records = sorted(core.coalitions.versions_in(slot), key=lambda each: not each[0].is_alone)
+        records = sorted(core.coalitions.versions_in(slot), key=lambda pair: not pair[0].is_alone)
         found.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
     return found
 
@@ -178,9 +178,13 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         known["marks"] = marks_of(core, intent, made)
         if crossings := _crossings(core, intent.body, made):
             known["crossings"] = crossings
-    for said in holdings.about(made.id):
-        if isinstance(said.body, Observation) and said.body.claim == FOREIGN and said.member == made.member:
-            old = {name: str(value) for name, value in said.body.parameters.items()}
+    for record in holdings.about(made.id):
+        if (
+            isinstance(record.body, Observation)
+            and record.body.claim == FOREIGN
+            and record.member == made.member
+        ):
+            old = {name: str(value) for name, value in record.body.parameters.items()}
             known["foreign"] = {
                 "coalition": old.get("coalition", ""),
                 "actuation": old.get("actuation", ""),

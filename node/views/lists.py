@@ -159,7 +159,10 @@ def revocations(core: Core, wanted: Selection) -> Listed:
         and (not (wanted.person or wanted.asset or wanted.data_class) or _is_about(core, record, chosen))
     ]
     page = page_of_rows(
-        found, lambda each: place_of(each.header.at, each.id.hex()), lambda each: each.member, chosen
+        found,
+        lambda record: place_of(record.header.at, record.id.hex()),
+        lambda record: record.member,
+        chosen,
     )
     return Listed([taken_back.row_of(core, record) for record in page.rows], page.next)
 
@@ -274,7 +277,10 @@ def lineage(core: Core, target: bytes, wanted: Selection) -> Lineage:
     def choose(versions: list[VerifiedRecord[Actuation]]) -> Listed:
         found = filter(is_wanted, versions)
         return page_of_rows(
-            found, lambda each: place_of(each.header.at, each.id.hex()), lambda each: each.member, chosen
+            found,
+            lambda version: place_of(version.header.at, version.id.hex()),
+            lambda version: version.member,
+            chosen,
         )
 
     return ancestry.lineage(core, target, choose)

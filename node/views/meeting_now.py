@@ -139,7 +139,7 @@ class Sight:
     def _still_starting(self) -> tuple[int, list[str]]:
         """The time of the newest held request, and the members that were connected long before it and not ready."""
         held = (each for each in self._core.requester.under_way() if each.standing == "held")
-        newest = max(held, key=lambda each: each.asked_at, default=None)
+        newest = max(held, key=lambda pursuit: pursuit.asked_at, default=None)
         if newest is None:
             return 0, []
         asked = int(newest.asked_at)

@@ -87,20 +87,20 @@ def coalitions_out(core: Core) -> list[CoalitionOut]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
     every = core.coalitions
     found = [(each.name, each.coalition, each.problem) for each in every.out]
-    for each in every.beside(core):
-        if every.successor_of(each) is not None or each.has_left():
+    for other in every.beside(core):
+        if every.successor_of(other) is not None or other.has_left():
             continue
-        epoch, member = each.holdings.epoch, each.identity.member
+        epoch, member = other.holdings.epoch, other.identity.member
         if member not in epoch.members:
             said = f"{member} is no member of its epoch {epoch.number}"
             waits = (
                 ". Steps that it covers are refused until you confirm that"
-                if every.has_dismissed(each)
+                if every.has_dismissed(other)
                 else ""
             )
-            found.append((each.name, each.coalition.hex(), said + waits))
-        elif (ends := certificate_end(each)) is not None and ends <= each.clock.now():
-            found.append((each.name, each.coalition.hex(), _own(each, {}).sentence))
+            found.append((other.name, other.coalition.hex(), said + waits))
+        elif (ends := certificate_end(other)) is not None and ends <= other.clock.now():
+            found.append((other.name, other.coalition.hex(), _own(other, {}).sentence))
     return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in found]
 
 
@@ -208,23 +208,24 @@ def _certified(core: Core, member: str) -> MemberProblem | None:
 
 
 def _of_connection(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
-    for node, each in sorted(faults.items()):
-        if each.fault is Fault.OTHER_KEY:
+    for node, peer_fault in sorted(faults.items()):
+        if peer_fault.fault is Fault.OTHER_KEY:
             return MemberProblem(
-                f"another node answers at {each.detail}: its key is not the one in the certificate of {node} that is"
+                f"another node answers at {peer_fault.detail}: its key is not the one in the"
+                f" certificate of {node} that is"
                 " held here. The address is wrong, or the node has new keys. Join with the newest coalition file of"
                 f" {member}",
                 JOIN,
             )
-        if each.fault is Fault.TURNED_AWAY:
+        if peer_fault.fault is Fault.TURNED_AWAY:
             return MemberProblem(
                 f"{node} answers, and ends the connection. If another node runs with the identity of this one, stop it."
                 f" Otherwise {member} lacks the certificate of this node, and has to join with the newest coalition"
                 " file of this node",
                 JOIN,
             )
-        if each.fault is Fault.UNREACHABLE and each.detail:
-            return MemberProblem(f"it cannot be reached: {each.detail}")
+        if peer_fault.fault is Fault.UNREACHABLE and peer_fault.detail:
+            return MemberProblem(f"it cannot be reached: {peer_fault.detail}")
     return MemberProblem()
 
 

@@ -286,8 +286,8 @@ def _rule(rule: AssetRule) -> GovernedAssets:
 def governed(core: Core) -> dict[str, Any] | None:
     """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
-    for each in core.coalitions:
-        governance = each.holdings.governance()
+    for coalition in core.coalitions:
+        governance = coalition.holdings.governance()
         if governance is None:
             return None
         patterns |= {rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets}
@@ -583,5 +583,5 @@ def _held(core: Core, record_id: bytes, what: str, form: type[B]) -> VerifiedRec
     return found
 
 
-def _encoded(found: AnyRecord) -> str:
-    return base64.b64encode(found.record.encoded()).decode()
+def _encoded(record: AnyRecord) -> str:
+    return base64.b64encode(record.record.encoded()).decode()

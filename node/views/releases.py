@@ -56,10 +56,10 @@ def waiting_results(core: Core, enough: int) -> list[Result]:
     found: list[Result] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(own_slots(core))):
-        for each in results_in(core, head) if len(versions[head.asset]) < enough else ():
-            if each.state == "waiting" and each.lacks.approvals:
-                versions[head.asset].add(each.made.id)
-                found.append(each)
+        for result in results_in(core, head) if len(versions[head.asset]) < enough else ():
+            if result.state == "waiting" and result.lacks.approvals:
+                versions[head.asset].add(result.made.id)
+                found.append(result)
     return found
 
 
@@ -98,8 +98,8 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
             ),
         )
         row["assets"] += [each for each in said["assets"] if each["asset"] == asset]
-        for each in lacked:
-            row["needs"].append({**plain_term(each), "deed": ""})
+        for need in lacked:
+            row["needs"].append({**plain_term(need), "deed": ""})
     return list(rows.values())
 
 
@@ -160,35 +160,35 @@ def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Itera
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
     held = {each.id: each for subject in names for each in core.holdings.about(subject)}
-    held |= {each.id: each for said in own if (each := core.holdings.get(said.id)) is not None}
-    for each in agreements(core.holdings, held.values(), core.clock.now()):
-        if each.body.shown is not None:
+    held |= {agreement.id: agreement for said in own if (agreement := core.holdings.get(said.id)) is not None}
+    for agreement in agreements(core.holdings, held.values(), core.clock.now()):
+        if agreement.body.shown is not None:
             # It is about one version.
             continue
-        asset = names.get(each.header.subject[0], "")
+        asset = names.get(agreement.header.subject[0], "")
         yield {
             "asset": asset,
-            "to": str(each.body.parameters[MEMBER]),
+            "to": str(agreement.body.parameters[MEMBER]),
             "state": "approved",
-            "who": [getattr(credential_of(core, each), "subject", each.member)],
-            "until": each.body.not_after,
-            "at": each.header.at,
+            "who": [getattr(credential_of(core, agreement), "subject", agreement.member)],
+            "until": agreement.body.not_after,
+            "at": agreement.header.at,
             "data_classes": _classes(newest[asset]) if asset else [],
-            "record": each.id.hex(),
+            "record": agreement.id.hex(),
         }
 
 
 def _results(core: Core) -> Iterator[ReleaseEntry]:
     """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
-    for each in all_results(core):
-        if each.state == "copied":
+    for result in all_results(core):
+        if result.state == "copied":
             continue
-        made, state = each.made, each.state
+        made, state = result.made, result.state
         row: ReleaseEntry = {
             "asset": made.body.asset,
-            "to": each.to,
+            "to": result.to,
             "state": state,
-            "who": [] if each.reason else [*each.lacks.approvals, *each.lacks.owners],
+            "who": [] if result.reason else [*result.lacks.approvals, *result.lacks.owners],
             "until": 0,
             "at": made.header.at,
             "data_classes": _classes(made),
@@ -198,16 +198,16 @@ def _results(core: Core) -> Iterator[ReleaseEntry]:
             "generation": made.body.generation,
             "digest": made.body.content.digest.hex(),
             "rows": made.body.content.rows,
-            "reason": each.reason
-            or ("" if each.lacks else "; ".join(cause.message for cause in each.causes)),
+            "reason": result.reason
+            or ("" if result.lacks else "; ".join(cause.message for cause in result.causes)),
         }
         if made.body.content.media_type in PADDED:
             del row["rows"]
-        is_agreed = not each.reason and not each.lacks
-        for approval in approvals_of(core, made, each.to) if is_agreed else ():
+        is_agreed = not result.reason and not result.lacks
+        for approval in approvals_of(core, made, result.to) if is_agreed else ():
             who = [getattr(credential_of(core, approval), "subject", approval.member)]
             yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
-        yield from () if is_agreed and approvals_of(core, made, each.to) else [row]
+        yield from () if is_agreed and approvals_of(core, made, result.to) else [row]
 
 
 def _classes(made: VerifiedRecord[Actuation]) -> list[str]:

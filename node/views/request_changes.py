@@ -33,10 +33,10 @@ def _of_code(code: AssetCode) -> Iterator[str]:
         " Rules treat the code as written by an AI agent." * code["by_agent"]
     )
     reviews = [each for each in code["statements"] if (each["claim"], each["state"]) == (REVIEWED, "counts")]
-    for each in reviews:
-        who, day = words.subject(each["by"]), _day(each["at"])
+    for review in reviews:
+        who, day = words.subject(review["by"]), _day(review["at"])
         by_ci = f"The pipeline {who} reported on {day} that its forge has recorded a review."
-        yield f"Reviewed by {who} on {day}." if each["kind"] == "person" else by_ci
+        yield f"Reviewed by {who} on {day}." if review["kind"] == "person" else by_ci
     if not reviews:
         yield "Your node knows no review that counts for this code."
 
@@ -74,16 +74,18 @@ def _compared(
     then, was, now = governance_at(core, approval.header.at) or governance, old.body, new.body
     a, b = _compares(was, data_read(core, then, old)), _compares(now, read)
 
-    def differ(what: str, said: Callable[[list[str]], str]) -> list[str]:
+    def differ(what: str, describe: Callable[[list[str]], str]) -> list[str]:
         new, gone = (
             [each for each in one[what] if each not in other[what]] for one, other in ((b, a), (a, b))
         )
         return [
-            f"{when}: it {what} {said(some)}." for when, some in (("New", new), ("No longer", gone)) if some
+            f"{when}: it {what} {describe(some)}."
+            for when, some in (("New", new), ("No longer", gone))
+            if some
         ]
 
-    def columns(found: list[str]) -> str:
-        return words.columns(each.partition(" ")[2] for each in found)
+    def columns(entries: list[str]) -> str:
+        return words.columns(each.partition(" ")[2] for each in entries)
 
     def other(what: str) -> list[str]:
         return [f"It has other {what}."] * (a[what] != b[what])

@@ -84,10 +84,12 @@ def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Seque
     A permit for an output without declared columns has only keys. The data that are read give the names.
     """
     known, withheld = [name for data in read if data.is_known for name, _ in data.columns], list[str]()
-    for core, each in permits:
-        withheld += each.columns_withheld(core.holdings.get)
-        if keys := each.keys_withheld():
-            withheld += (name for name in known if keys & keys_of(name) and each.classes_withholding(name))
+    for core, permitted_class in permits:
+        withheld += permitted_class.columns_withheld(core.holdings.get)
+        if keys := permitted_class.keys_withheld():
+            withheld += (
+                name for name in known if keys & keys_of(name) and permitted_class.classes_withholding(name)
+            )
     return list(dict.fromkeys(withheld))
 
 
@@ -97,12 +99,14 @@ def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]
         _of_version(core, governance, core.holdings.get(i, Actuation)) for i in sorted(intent.body.inputs())
     ]
     behind = crossed_by(core, intent.id) if intent.member == core.identity.member else {}
-    for each in {each.origin: each for group in intent.body.classes for each in group.crossings}.values():
+    for crossing in {each.origin: each for group in intent.body.classes for each in group.crossings}.values():
         held = [
-            version for slot in behind.get(each.origin, ()) for version in core.coalitions.versions_in(slot)
+            version
+            for slot in behind.get(crossing.origin, ())
+            for version in core.coalitions.versions_in(slot)
         ]
         own = [_of_version(there, there.holdings.governance() or governance, made) for there, made in held]
-        found += own or [data_of(governance, each.asset or "", each.state, ())]
+        found += own or [data_of(governance, crossing.asset or "", crossing.state, ())]
     return sorted(dict.fromkeys(found), key=lambda data: data.asset)
 
 
@@ -115,16 +119,16 @@ def _of_version(core: Core, governance: Governance, made: VerifiedRecord[Actuati
     return data_of(governance, made.body.asset, made.header.governance, names)
 
 
-def described(found: Sequence[Data], unknown: str) -> Iterator[str]:
+def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
     """Lines on each of few assets, or on many together.
 
     Args:
         unknown: the sentence for data whose columns no record names.
     """
     of_asset: defaultdict[str, list[Data]] = defaultdict(list)
-    for each in found:
-        of_asset[each.asset].append(each)
-    for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [found]:
+    for batch in batches:
+        of_asset[batch.asset].append(batch)
+    for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [batches]:
         unnamed = ["Data whose name your node does not know" for each in some if not each.asset]
         named = words.row([words.assets(each.asset for each in some if each.asset), *unnamed])
         owners = words.row(sorted({owner for each in some for owner in each.owners}))

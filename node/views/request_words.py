@@ -46,13 +46,13 @@ def subject(spiffe: str) -> str:
     return f"{name(found[2])} of {found[1]}" if found else name(spiffe)
 
 
-def by_asset(said: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
+def by_asset(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
     """The lines about some assets, each once. A line names its assets, unless it holds for all."""
     of_line: Mapping[str, dict[str, None]] = defaultdict(dict)
-    for asset, lines in said:
+    for asset, lines in asset_lines:
         for line in lines:
             of_line[line][asset] = None
-    every = len({asset for asset, _ in said})
+    every = len({asset for asset, _ in asset_lines})
     return [line if len(some) == every else f"For {assets(some)}: {line}" for line, some in of_line.items()]
 
 

@@ -125,8 +125,13 @@ def _limits(core: Core, made: Made, read: Sequence[Data]) -> Iterator[str]:
     own = [term for _, each in permits for term in each.claim.obligations]
     if withheld := columns_withheld(permits, read):
         yield f"The step had to leave out {words.columns(withheld)}."
-    for each in (e for _, twin in records if (state := twin.header.governance) for e in state.restrictions):
-        yield f"{'The' if each in own else 'An earlier'} step had to {obligation_form(each).message or each.code}."
+    for obligation in (
+        e for _, twin in records if (state := twin.header.governance) for e in state.restrictions
+    ):
+        yield (
+            f"{'The' if obligation in own else 'An earlier'} step had to"
+            f" {obligation_form(obligation).message or obligation.code}."
+        )
     codes = {
         term.code for _, twin in records if (state := twin.header.governance) for term in state.restrictions
     }

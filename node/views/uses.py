@@ -414,9 +414,13 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
     yield from _add_all_old(old, ((core, version) for version in sorted(versions)), period)
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
         yield from _add_all_old(old, ((each.holder, each.row.id) for each in portion if each.is_new), period)
-        for each in portion:
-            if each.made.asset != named.asset and each.row.at in period:
-                _add_made(rows, each, (member for _, member, _ in _copies(each.holder, each.row.id)))
+        for descendant in portion:
+            if descendant.made.asset != named.asset and descendant.row.at in period:
+                _add_made(
+                    rows,
+                    descendant,
+                    (member for _, member, _ in _copies(descendant.holder, descendant.row.id)),
+                )
         yield None
     yield {
         "asset": named.asset,
@@ -534,25 +538,25 @@ def _used_as(core: Core, version: bytes, asset: str) -> Iterator[tuple[Core, byt
         yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
 
 
-def _add_made(rows: dict[str, MadeFrom], each: _Descendant, copied: Iterable[str]) -> None:
-    asset = each.made.asset
+def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant, copied: Iterable[str]) -> None:
+    asset = descendant.made.asset
     found = rows.get(asset)
     if found is None:
         found = rows[asset] = {
             "asset": asset,
-            "member": each.row.member,
-            "steps": each.steps,
+            "member": descendant.row.member,
+            "steps": descendant.steps,
             "inputs": [],
             "versions": 0,
             "last": 0,
             "actuation": "",
             "copied_to": [],
         }
-    if each.source not in (asset, *found["inputs"]):
-        found["inputs"].append(each.source)
-    found["versions"] += each.is_new
-    if each.row.at >= found["last"]:
-        found["last"], found["actuation"] = each.row.at, each.row.id.hex()
+    if descendant.source not in (asset, *found["inputs"]):
+        found["inputs"].append(descendant.source)
+    found["versions"] += descendant.is_new
+    if descendant.row.at >= found["last"]:
+        found["last"], found["actuation"] = descendant.row.at, descendant.row.id.hex()
     found["copied_to"] = sorted({*found["copied_to"], *copied})
 
 

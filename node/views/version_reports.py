@@ -26,21 +26,23 @@ def said_of(core: Core, target: bytes) -> VersionReports:
     back = core.holdings.adverse_about({record.id for record in favourable})
     withdrawn = revoked_by((*against.values(), *back))
     rows: list[VersionReport] = []
-    for said in (*favourable, *(r for r in against.values() if is_report(r))):
-        body = plain(said.body)
+    for report in (*favourable, *(r for r in against.values() if is_report(r))):
+        body = plain(report.body)
         rows.append(
             {
-                "record": said.id.hex(),
-                "kind": said.header.kind,
-                "member": said.member,
-                "outcome": said.header.outcome,
-                "at": said.header.at,
+                "record": report.id.hex(),
+                "kind": report.header.kind,
+                "member": report.member,
+                "outcome": report.header.outcome,
+                "at": report.header.at,
                 "claim": body.get("claim", ""),
                 "check": str(body.get("parameters", {}).get("check", "")),
                 "checks": body.get("checks", []),
-                "cause": OUT_OF_DATE if says_out_of_date(said.body) else "",
-                "counts": is_report(said) and said.id not in withdrawn and report_counts(core, said, made),
-                "withdrawn": said.id in withdrawn,
+                "cause": OUT_OF_DATE if says_out_of_date(report.body) else "",
+                "counts": is_report(report)
+                and report.id not in withdrawn
+                and report_counts(core, report, made),
+                "withdrawn": report.id in withdrawn,
             }
         )
     states = taken_back(core.holdings, made)

@@ -423,19 +423,19 @@ def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
 
 
 def _policy(
-    core: Core, case: Case, counted: Mapping[bytes, AnyRecord], said: BundleWorking, group: ItemClass
+    core: Core, case: Case, counted: Mapping[bytes, AnyRecord], working: BundleWorking, group: ItemClass
 ) -> AppliedPolicy:
     """The outcome of one policy, with the rules that applied."""
     owners = (r for r in counted.values() if r.header.kind == "owner_policy")
-    owner = next((r for r in owners if r.header.body.digest == said.bundle), None)
-    of_epoch = any(bundle.digest == said.bundle for bundle in case.governance.bundles)
-    record = core.holdings.with_body("policy", said.bundle) if of_epoch else owner
+    owner = next((r for r in owners if r.header.body.digest == working.bundle), None)
+    of_epoch = any(bundle.digest == working.bundle for bundle in case.governance.bundles)
+    record = core.holdings.with_body("policy", working.bundle) if of_epoch else owner
     return {
-        **_outcome(said.outcome, group),
-        "digest": said.bundle.hex(),
+        **_outcome(working.outcome, group),
+        "digest": working.bundle.hex(),
         "name": record.header.name if record is not None else "",
         "of": "epoch" if of_epoch else record.member if record is not None else "",
-        "rules": sorted({cause.rule for cause in said.outcome.causes if cause.rule}),
+        "rules": sorted({cause.rule for cause in working.outcome.causes if cause.rule}),
     }
 
 

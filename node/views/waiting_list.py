@@ -53,9 +53,9 @@ def waiting(core: Core) -> list[WaitingIntent]:
     return shortened(core, everything(core))
 
 
-def shortened(core: Core, found: list[WaitingSummary]) -> list[WaitingIntent]:
+def shortened(core: Core, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
     """The entries of `everything` that `waiting` lists."""
-    rows = sorted(found, key=_age, reverse=True)
+    rows = sorted(summaries, key=_age, reverse=True)
     listed = fair_share(rows, lambda row: str(row["member"]), LISTED_MAX)
     return told_apart(core, sorted(listed, key=_age))
 
@@ -123,21 +123,21 @@ def _left_out(core: Core) -> Iterator[WaitingSummary]:
 def _results(core: Core) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
     of_asset: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
-    for each in sorted(
+    for result in sorted(
         waiting_results(core, RESULTS_MAX + 1),
-        key=lambda each: (each.made.header.at, each.made.body.generation),
+        key=lambda result: (result.made.header.at, result.made.body.generation),
         reverse=True,
     ):
-        of_asset[each.made.body.asset].setdefault(each.made.id.hex(), []).append(each)
+        of_asset[result.made.body.asset].setdefault(result.made.id.hex(), []).append(result)
     for asset, versions in of_asset.items():
         more = " (more versions wait: `comity release list`)" * (len(versions) > RESULTS_MAX)
-        for version, found in islice(versions.items(), RESULTS_MAX):
-            made = found[0].made
+        for version, results in islice(versions.items(), RESULTS_MAX):
+            made = results[0].made
             if (asked := core.holdings.get(made.body.intent, Intent)) is None:
                 continue
             slot = made.body
             needs: list[WaitingNeed] = []
-            for to, name in ((each.to, name) for each in found for name in each.lacks.approvals):
+            for to, name in ((each.to, name) for each in results for name in each.lacks.approvals):
                 whom = "every member" if to == EVERYBODY else to
                 said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})

@@ -524,7 +524,9 @@ def _written(
         meant = [each for each in versions if subject.partition in (None, each.body.partition)]
         if not meant or (subject.kind == "asset" and asset != subject.name):
             continue
-        made = max(meant, key=lambda each: (each.id.hex() in named, each.header.at, each.body.partition))
+        made = max(
+            meant, key=lambda version: (version.id.hex() in named, version.header.at, version.body.partition)
+        )
         read = item_filled(made.body, intent, permit.body)
         beyond = read.columns_withheld(core.holdings.get) if read is not None else []
         withheld, how = enforced(made.body.content, list(map(column_as_written, beyond)))
@@ -555,12 +557,12 @@ def _told(
     decision = _decision(core, decided) if decided is not None else None
     # A permit may leave the asset out, because its code waits for a review.
     for vote in decision["votes"] if decision is not None and subject.kind == "asset" else ():
-        for group, said in zip(record.body.classes, vote["classes"], strict=False):
+        for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
             if group.asset == subject.name:
                 needs = needs_told(
-                    core, record, (TermForm(**each) for each in said["needs"]), asset=group.asset
+                    core, record, (TermForm(**each) for each in judged_class["needs"]), asset=group.asset
                 )
-                said["needs"] = list(map(plain_term, needs))
+                judged_class["needs"] = list(map(plain_term, needs))
     return {
         "intent": asked,
         "decision": decision,

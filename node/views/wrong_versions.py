@@ -64,10 +64,10 @@ def own_wrong(core: Core) -> list[WrongVersion]:
     held, member = core.holdings, core.identity.member
     back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
     found: dict[bytes, WrongVersion] = {}
-    for said in newest_of_each(back, LOOKED_AT_MAX):
-        state: WrongState = "rolled_back" if said.header.outcome == "rolled_back" else "quarantined"
-        for version in said.header.subject:
-            found[version] = WrongVersion(version, state, _is_newest(core, said, version))
+    for record in newest_of_each(back, LOOKED_AT_MAX):
+        state: WrongState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
+        for version in record.header.subject:
+            found[version] = WrongVersion(version, state, _is_newest(core, record, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
     old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
     for mark in (*_looked_at(core, marks), *_looked_at(core, old)):
@@ -94,13 +94,13 @@ def _looked_at(core: Core, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     return newest_of_each(reports, LOOKED_AT_MAX)
 
 
-def _is_newest(core: Core, said: VerifiedRecord[Actuation], version: bytes) -> bool:
-    """Whether a version is the newest of its partition. `said` is a record with the body of the version.
+def _is_newest(core: Core, record: VerifiedRecord[Actuation], version: bytes) -> bool:
+    """Whether a version is the newest of its partition. `record` is a record with the body of the version.
 
     For results that are kept apart this also looks at production, because such work reads production's newer
     versions.
     """
-    body, realm = said.body, said.header.realm
+    body, realm = record.body, record.header.realm
     if is_for_questions(body.asset):
         return False
     names = {filed_as(body.asset, realm), *({body.asset} if realm in APART else ())}

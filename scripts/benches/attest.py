@@ -100,8 +100,8 @@ def one_round(work: Callable[[], object], floor: list[Callable[[], None]], calls
             cached.cache_clear()
         for name, works in (("cold", [work]), ("warm", [work]), ("floor", floor)):
             began = time.process_time()
-            for each in works:
-                each()
+            for call in works:
+                call()
             spent[name] += 1e6 * (time.process_time() - began) / calls
     return spent
 

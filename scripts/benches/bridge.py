@@ -110,8 +110,8 @@ class Coalition:
             raise SystemExit(f"a node is not ready: {line}")
 
     def _until_votes(self, home: Home) -> None:
-        self._until(lambda said: said["reachable"] == len(self.homes), home, "is not connected")
-        self._until(lambda said: said["now"] > said["started"] + START_MARGIN_S, home, "does not vote")
+        self._until(lambda status: status["reachable"] == len(self.homes), home, "is not connected")
+        self._until(lambda status: status["now"] > status["started"] + START_MARGIN_S, home, "does not vote")
 
     @property
     def pids(self) -> list[int]:

@@ -123,8 +123,8 @@ def governed_frame(warehouse: Warehouse, name: str, folder: str) -> None:
 def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
     """Fill the tables, and return the writes to measure. The name of a write begins with that of its table."""
     hand, works = BY_HAND[warehouse.dialect], dict[str, Callable[[], object]]()
-    for each in hand.settings:
-        alone(warehouse, each)
+    for setting in hand.settings:
+        alone(warehouse, setting)
     warehouse.run(SOURCE.format(numbers=hand.numbers.format(rows=rows)))
     if hand.tidy:
         alone(warehouse, hand.tidy.format(table="{s}.visits"))

@@ -96,16 +96,16 @@ class Hierarchy:
             agreed = (member.transition("*/shared/**", "cross", to=each.world.genesis.id) for each in higher)
             coalition.world.tell(member.owner_policy(any_=("standing", START + YEAR)), *agreed)
             member.holdings.governance()
-        for each in coalition.below:
-            self._agree(each, [*higher, coalition])
+        for child in coalition.below:
+            self._agree(child, [*higher, coalition])
 
     def _begin(self, work: str, actor: str, *coalitions: Coalition) -> None:
         """Begin to count a piece of work in some coalitions. The first one names the level."""
         level, cost = coalitions[0].level, Cost()
         name = "leaf" if not level else "top" if level == self.top.level else "middle"
         self.costs[f"{name} {work}"].append(cost)
-        for each in coalitions:
-            each.network.begin(actor, cost)
+        for coalition in coalitions:
+            coalition.network.begin(actor, cost)
 
     def pool(self, told: Callable[[int, int], object] = lambda *_: None) -> None:
         """Make all versions, and pool them level by level."""
@@ -116,9 +116,9 @@ class Hierarchy:
             else:
                 inputs = [self._version(coalition, name) for name in coalition.network.names]
             self._begin("pool", coalition.first, coalition)
-            for each in inputs:
-                writer = each.header.member
-                records = certificate_records(coalition.world[writer].holdings, each.id)
+            for version in inputs:
+                writer = version.header.member
+                records = certificate_records(coalition.world[writer].holdings, version.id)
                 coalition.network.hand(writer, {coalition.first} - {writer}, records)
             asset = f"shared/result-{coalition.level}" if coalition.below else "plain/result"
             intent = coalition.world[coalition.first].intent(

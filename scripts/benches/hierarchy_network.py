@@ -52,8 +52,8 @@ CACHES: Final = [
 
 
 def forget() -> None:
-    for each in CACHES:
-        each.cache_clear()
+    for cache in CACHES:
+        cache.cache_clear()
 
 
 @dataclass
@@ -95,9 +95,9 @@ class Network(Simulation):
         self.cost.cpu[name] += time.process_time() - began
 
     def keep(self, name: str, records: Iterable[SignedRecord]) -> None:
-        for each in records:
-            self.cost.stored[name] += 0 if (name, each.id) in self._kept else len(each.encoded())
-            self._kept.add((name, each.id))
+        for record in records:
+            self.cost.stored[name] += 0 if (name, record.id) in self._kept else len(record.encoded())
+            self._kept.add((name, record.id))
 
     def handle(self, name: str, event: Event | AskArrived) -> tuple[object, ...]:
         with self.work(name):
@@ -106,9 +106,9 @@ class Network(Simulation):
             elif isinstance(event, VoteArrived):
                 event = VoteArrived(event.ask, *_anew([event.vote]))
             effects = super().handle(name, event)
-        for each in effects:
-            if isinstance(each, StoreOwn | StoreRecords | StoreVote):
-                self.keep(name, [each.vote] if isinstance(each, StoreVote) else each.records)
+        for effect in effects:
+            if isinstance(effect, StoreOwn | StoreRecords | StoreVote):
+                self.keep(name, [effect.vote] if isinstance(effect, StoreVote) else effect.records)
         return effects
 
     def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
@@ -166,14 +166,14 @@ class Network(Simulation):
             if (said := self._answer(member, request)) is not None:
                 self.send(member, carrier, lambda: take(member, said), said)
 
-        def take(member: str, said: Answer) -> None:
+        def take(member: str, reply: Answer) -> None:
             with self.work(carrier):
-                again = None if collection.is_complete else collection.take(member, said)
+                again = None if collection.is_complete else collection.take(member, reply)
             if again is not None:
                 ask(member, again)
 
-        for each in self.names:
-            ask(each, collection.request)
+        for name in self.names:
+            ask(name, collection.request)
         self.run(self.now + WAIT_S)
 
     def _answer(self, member: str, request: AskVoucherFrame) -> Answer | None:

@@ -67,8 +67,8 @@ def main() -> None:
         own, *partners = members.values()
         found_own(own, policy({"*/inside/**": "internal"}))
         own.make(own.step("inside/patients"))
-        for each in partners:
-            each.kill()
+        for partner in partners:
+            partner.kill()
         client, read = NodeClient.of_home(own.home), [InputForm("inside/patients")]
         pairs = [
             (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))

@@ -65,8 +65,8 @@ def main() -> None:
         own, *partners = members.values()
         found_own(own, 'sealed = ["secret"]\n' + policy({"*/sealed/**": "secret", "*/clear/**": "open"}))
         own.comity("node", "backup", own.home.parent / "backup")
-        for each in partners:
-            each.kill()
+        for partner in partners:
+            partner.kill()
         store = own.home.parent / "store"
         store.mkdir()
         (store / "step.py").write_text(STEP)

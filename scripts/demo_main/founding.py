@@ -53,8 +53,8 @@ def _start_store(stage: Stage) -> None:
     stage.store = ObjectStore(free_ports(1)[0])
     stage.store.start(stage.supervisor, cast.north.account, cast.north.place)
     lines = "".join(f"{name}={value}\n" for name, value in stage.store.variables.items())
-    for each in (cast.north, cast.institute):
-        each.account.file(each.place / "study.env", lines.encode())
+    for organization in (cast.north, cast.institute):
+        organization.account.file(organization.place / "study.env", lines.encode())
 
 
 def load_service(stage: Stage, organization: Organization, port: int = 0) -> None:
@@ -89,8 +89,8 @@ def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
             # The officers' keys are made in the browser, if there is one.
             if stage.browser is None or subject not in (cast.officer, cast.institute_officer)
         ]
-        for each in done:
-            each.result()
+        for future in done:
+            future.result()
         page, own_page, workers = (f"127.0.0.1:{port}" for port in free_ports(3))
         _set(cast.officer.organization, page_listen=page)
         data, drafts = str(cast.institute.assets), str(cast.institute.place / "drafts")
@@ -220,8 +220,8 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
             for each, consent in consents
         ]
         transitions = {each.member: pool.submit(_release, stage, each) for each, _ in consents}
-        for each in (*automations, *people, *own):
-            each.result()
+        for future in (*automations, *people, *own):
+            future.result()
         stage.transitions = {member: each.result() for member, each in transitions.items()}
         _delegate(stage)
         story.say(
@@ -271,12 +271,12 @@ def found_further(
         *("--taxonomy", folder / "taxonomy.toml", "--policy", folder / "policy.toml"),
         *(("--publisher", publisher) if publisher else ()),
     )
-    for each in others:
-        file = each.account.file(each.place / file.name, file.read_bytes())
-        stage.comity(each, "coalition", "sign", file, "--home", each.home)
-    for each in (drafter, *others):
-        copy = each.account.file(each.place / file.name, file.read_bytes())
-        stage.comity(each, "coalition", "join", copy, "--home", each.home)
+    for organization in others:
+        file = organization.account.file(organization.place / file.name, file.read_bytes())
+        stage.comity(organization, "coalition", "sign", file, "--home", organization.home)
+    for organization in (drafter, *others):
+        copy = organization.account.file(organization.place / file.name, file.read_bytes())
+        stage.comity(organization, "coalition", "join", copy, "--home", organization.home)
     issue_automation(stage, drafter, name)
 
 

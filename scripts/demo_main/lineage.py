@@ -115,7 +115,7 @@ def _spelled(term: Any) -> str:
 
 def _in_order(made: dict[bytes, Made]) -> tuple[Made, ...]:
     """Inputs come before the versions that were made from them. Otherwise the order is that of the assets' names."""
-    left = sorted(made.values(), key=lambda each: each.asset)
+    left = sorted(made.values(), key=lambda version: version.asset)
     done: list[Made] = []
     known: set[str] = set()
     while left:

@@ -53,12 +53,12 @@ def lose_board(stage: Stage) -> None:
         )
 
 
-def made_under(said: Any) -> dict[str, str]:
+def made_under(metadata: Any) -> dict[str, str]:
     """The records that a materialization names."""
     return {
-        "intent": said["comity/intent"],
-        "permit": said["comity/permit"],
-        "actuation": said["comity/record"],
+        "intent": metadata["comity/intent"],
+        "permit": metadata["comity/permit"],
+        "actuation": metadata["comity/record"],
     }
 
 

@@ -153,5 +153,5 @@ def _resume(stage: Stage, session: Session) -> None:
     )
 
 
-def _outcome(said: Any) -> str:
-    return str(said["code"] or said["outcome"])
+def _outcome(answer: Any) -> str:
+    return str(answer["code"] or answer["outcome"])

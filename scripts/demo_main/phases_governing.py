@@ -123,13 +123,13 @@ def _change(
 
     with ThreadPoolExecutor(len(others)) as pool:
         list(pool.map(sign, others))
-    for each in (author, *others):
+    for organization in (author, *others):
         # A node writes this file when the epoch is in force for it.
-        kept = Home(each.home).coalition
+        kept = Home(organization.home).coalition
         until(
             lambda kept=kept: len(read_coalition(kept).epochs) > said["epoch"],
             MEET_S,
-            f"{each.title} to be in epoch {said['epoch']}",
+            f"{organization.title} to be in epoch {said['epoch']}",
         )
     draft: str = said["draft"]
     return draft

@@ -194,10 +194,10 @@ def _look_at_released(stage: Stage, organization: Organization, run: Run, expect
     )
 
 
-def _ids(name: str, said: Any) -> dict[str, str]:
+def _ids(name: str, metadata: Any) -> dict[str, str]:
     """The records that a materialization names."""
     return {
-        f"{name}_{what}": said[f"comity/{key}"]
+        f"{name}_{what}": metadata[f"comity/{key}"]
         for what, key in (("intent", "intent"), ("permit", "permit"), ("actuation", "record"))
     }
 

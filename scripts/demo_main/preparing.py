@@ -58,8 +58,8 @@ def prepare(cast: Cast, supervisor: Supervisor) -> None:
             _make_home(organization, cast.exchange)
         for subject in cast.subjects:
             subject.account.folder(subject.place)
-        for each in warmed:
-            if (done := each.result()).status != 0:
+        for future in warmed:
+            if (done := future.result()).status != 0:
                 raise DemoError(f"the programs of the demo do not run:\n{done.errors}")
 
 

@@ -62,8 +62,8 @@ def serve(stage: Stage, *, own_view: bool) -> None:
         except KeyboardInterrupt:
             ignore_interrupts()
         # The programs are of no use when the demo has ended.
-        for each in programs:
-            each.unlink(missing_ok=True)
+        for program_file in programs:
+            program_file.unlink(missing_ok=True)
 
 
 def bring_back(stage: Stage) -> None:

@@ -51,11 +51,11 @@ def brought(installed: Iterable[Distribution]) -> dict[str, set[str]]:
         if name not in by_name:
             raise SystemExit(f"{name} is needed and not installed")
         needs.setdefault(name, set())
-        for each in map(Requirement, by_name[name].requires or ()):
-            if each.marker is None or each.marker.evaluate({"extra": extra}):
-                needed = canonicalize_name(each.name)
+        for requirement in map(Requirement, by_name[name].requires or ()):
+            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
+                needed = canonicalize_name(requirement.name)
                 needs[name].add(needed)
-                ahead += [(needed, asked) for asked in ("", *each.extras)]
+                ahead += [(needed, asked) for asked in ("", *requirement.extras)]
     return needs
 
 

@@ -101,7 +101,7 @@ class _Place:
     def read(self, wanted: Wanted) -> object | None:
         value = self.source.read(wanted)
         if value is not None:
-            self.among.sort(key=lambda each: each is not self)
+            self.among.sort(key=lambda place: place is not self)
         return value
 
 
@@ -121,8 +121,8 @@ class Runner:
     def _work_in(self, folder: Path) -> None:
         """Begin with an empty folder, and a sandbox that is confined to it."""
         shutil.rmtree(folder, ignore_errors=True)
-        for each in (folder.parent, folder, folder / "tables", folder / "work"):
-            each.mkdir(0o700, exist_ok=True)
+        for path in (folder.parent, folder, folder / "tables", folder / "work"):
+            path.mkdir(0o700, exist_ok=True)
         self._folder, self._extracts = folder, {}
         limits = (str(self._settings.memory_mb), str(self._settings.seconds))
         command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
@@ -182,10 +182,10 @@ class Runner:
     def _described(self, job: Describe) -> Done:
         ends, found = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
         with self._sources() as sources:
-            for each in job.tables:
-                asset = each.table.asset
+            for description in job.tables:
+                asset = description.table.asset
                 known, types = self._types.get(asset, (None, dict[str, str]()))
-                if known != each or not types:
+                if known != description or not types:
                     types = {}
                     # A query of the table says what is wrong with it.
                     with (
@@ -193,8 +193,8 @@ class Runner:
                         tempfile.TemporaryDirectory(dir=self._folder) as folder,
                     ):
                         if time.monotonic() < ends:
-                            types = types_of(each, self._client, sources, Path(folder))
-                self._types[asset], found[asset] = (each, types), types
+                            types = types_of(description, self._client, sources, Path(folder))
+                self._types[asset], found[asset] = (description, types), types
         return Done(types=found)
 
     def _ask(self, more_s: float = 0.0, **job: Any) -> Done:
@@ -219,8 +219,8 @@ class Runner:
 
     def _tidy(self) -> None:
         """Delete what the sandbox has written."""
-        for each in (self._folder / "work").iterdir():
-            shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink()
+        for path in (self._folder / "work").iterdir():
+            shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 
     def _run(self, job: Run) -> Done:
         if job.extract.answer.sealed_inputs or (job.make is not None and job.make.answer.sealed):
@@ -251,8 +251,8 @@ class Runner:
     def _extract(self, job: Run) -> Extract:
         """The extract under a permit. A kept one serves only if it would be made in the same way now."""
         intent = job.extract.answer.intent
-        for each in job.outdated:
-            self._forget(each)
+        for old_intent in job.outdated:
+            self._forget(old_intent)
         made_from, extract = self._made_from(job), None
         if intent in self._extracts and self._extracts[intent][0] == made_from:
             extract = self._extracts.pop(intent)[1]
@@ -266,7 +266,7 @@ class Runner:
         """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
         answer = job.extract.answer
         values = permit_values(self._client, answer.intent) if answer.intent else None
-        tables = sorted(job.tables, key=lambda each: each.asset)
+        tables = sorted(job.tables, key=lambda table: table.asset)
         return hashlib.sha256(msgspec.json.encode([answer.outputs, tables, values], order="sorted")).digest()
 
     def _forget(self, intent: str) -> None:

@@ -118,11 +118,11 @@ def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | 
         _Folder(Path(each)) for each in (*settings.data, settings.results) if Path(each).is_absolute()
     ):
         for place in folder.places(job.asset, path, job.partition):
-            for each in (results_folder(place) / version.digest, place, *kept_versions(place)):
+            for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
                 with contextlib.suppress(OSError, FileError):
-                    sealed = sealed_in(each, file := OpenFile(each))
+                    sealed = sealed_in(candidate, file := OpenFile(candidate))
                     is_candidate = sealed is None and file.size == version.size
-                    if is_candidate and salted(file.digest(), salt_beside(each)) == version.digest:
+                    if is_candidate and salted(file.digest(), salt_beside(candidate)) == version.digest:
                         return file
                     if (
                         sealed is not None
@@ -232,13 +232,13 @@ class _Database:
         recorded = {name.casefold() for name in wanted.table.columns}
         named = [each for each in columns if each[1].lower() == wanted.path[-1].lower()]
         alike = [each for each in columns if recorded and recorded <= columns[each] and each not in named]
-        for each in [*named, *sorted(alike, key=lambda each: len(columns[each]))[:ALIKE_MAX]]:
-            source, table = ".".join(map(quoted, each)), None
+        for candidate in [*named, *sorted(alike, key=lambda candidate: len(columns[candidate]))[:ALIKE_MAX]]:
+            source, table = ".".join(map(quoted, candidate)), None
             # A table that cannot be read may belong to another asset.
             with (
-                contextlib.nullcontext() if each in named else contextlib.suppress(FileError),
+                contextlib.nullcontext() if candidate in named else contextlib.suppress(FileError),
                 opened(self._path, writes=False) as connection,
             ):
                 table = marked_as(rows_of(connection, source), connection.sql(f"FROM {source}"))
             if table is not None:
-                yield each, table
+                yield candidate, table

@@ -30,8 +30,8 @@ def _parts(
 ) -> Iterator[tuple[dict[str, Any], frozenset[str]]]:
     """Every part of a tree, with the names that WITH defines for it."""
     if isinstance(value, list):
-        for each in cast("list[object]", value):
-            yield from _parts(each, local)
+        for child in cast("list[object]", value):
+            yield from _parts(child, local)
     elif isinstance(value, dict):
         part = cast("dict[str, Any]", value)
         yield part, local

@@ -132,8 +132,8 @@ def _seccomp(libc: Any) -> bool:
     )
     number, architecture, first, second = ((load, 0, 0, at) for at in (0, 4, 16, 24))
     program = [architecture, (if_equal, 1, 0, machine), kill, number]
-    for each in numbers:
-        program += [(if_equal, 0, 1, each), allow]
+    for syscall in numbers:
+        program += [(if_equal, 0, 1, syscall), allow]
     # Only threads: CLONE_THREAD. The C library falls back to this call, because `clone3` is absent.
     program += [(if_equal, 0, 4, clone), first, (if_bits, 0, 1, 0x10000), allow, absent]
     # Only the commands 0 to 7 of `fcntl`, for flags and locks. Later ones can have signals sent to other processes.

@@ -62,8 +62,10 @@ class HeldModels:
                 decided = [self._plan.sources.lists[at] for at in planned[model]]
                 if (lists := now.of_node(graph, model)) is None:
                     raise ConfigError(f"dbt compiles {model} from other files than Dagster's manifest names")
-                for each in (each for each in lists if each not in decided):
-                    other = [path for path in each if all(one.get(path) != each[path] for one in decided)]
+                for file_list in (each for each in lists if each not in decided):
+                    other = [
+                        path for path in file_list if all(one.get(path) != file_list[path] for one in decided)
+                    ]
                     raise ConfigError(
                         f"{other[0]} has changed" if other else f"a file of {model} was removed"
                     )

@@ -467,9 +467,9 @@ def check_dbt() -> None:
                 )
 
 
-def _misfit(found: Any, used: list[str]) -> str:
+def _misfit(function: Any, used: list[str]) -> str:
     """How the parameters of a function differ from those that are used; empty if they fit."""
-    parameters = signature(found).parameters
+    parameters = signature(function).parameters
     if missing := [name for name in used if name not in parameters and name != "..."]:
         return f"it has no parameter {missing[0]!r}"
     required = [

@@ -75,7 +75,7 @@ def sources_of(engine: Engine, sql: str) -> SqlSources:
 
 
 def followed(
-    found: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
+    lineage: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
 ) -> PermittedOutput:
     """A permit that also withholds the columns that turn out to be made from a withheld class.
 
@@ -87,8 +87,8 @@ def followed(
     """
     withheld, more = keys_in(permitted.withheld_keys), set[str]()
     classes = [(each.column_class, keys_in(each.read), keys_in(each.made)) for each in permitted.classed]
-    allowed = allowed_names([name for name, _ in found.columns], permitted, engine.folded)
-    for name, sources in (each for each in found.columns if each[0] in allowed):
+    allowed = allowed_names([name for name, _ in lineage.columns], permitted, engine.folded)
+    for name, sources in (each for each in lineage.columns if each[0] in allowed):
         lost = [
             (made <= withheld, given, min(classed))
             for given, read, made in classes

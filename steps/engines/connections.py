@@ -207,4 +207,4 @@ def all_engines() -> list[type[Engine]]:
     """The adapters. The one that takes any connection comes last."""
     names = (f"{adapters.__name__}.{each.name}" for each in pkgutil.iter_modules(adapters.__path__))
     found: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]
-    return sorted(found, key=lambda each: not each.drivers)
+    return sorted(found, key=lambda engine: not engine.drivers)

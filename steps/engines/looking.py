@@ -227,9 +227,9 @@ def _tables(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple
     alike = sorted(each for each in engine.beside(name) if each.startswith(begins))
     own = (each for each in map(any_case, others if alike else ()) if each.startswith(any_case(begins)))
     taken = tuple(each + NESTED for each in own)
-    for each in alike:
-        if (path := each.removeprefix(begins)) in children or not any_case(each + NESTED).startswith(taken):
-            yield path, (*name[:-1], each)
+    for table in alike:
+        if (path := table.removeprefix(begins)) in children or not any_case(table + NESTED).startswith(taken):
+            yield path, (*name[:-1], table)
 
 
 def _within(

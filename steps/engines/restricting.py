@@ -299,9 +299,10 @@ def within_obligations(
     while stays in map(any_case, types):
         stays += "_"
     persons = person_columns(obligations)
-    for each in sorted(obligations, key=lambda each: each.code != MIN_COUNT):
+    for obligation in sorted(obligations, key=lambda obligation: obligation.code != MIN_COUNT):
         judged = (
-            f"select comity_rows.*, {_stays(engine, types, each, persons)} as {stays} from {rows} comity_rows"
+            f"select comity_rows.*, {_stays(engine, types, obligation, persons)} as {stays} from"
+            f" {rows} comity_rows"
         )
         rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
     return rows

@@ -81,10 +81,13 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
                 " the folder. If the code computes the name, give its file with --file. For `comity exec`, give the"
                 " intent file with --file, and --command" + "".join(f". Also, {each}" for each in faults)
             )
-        for each in chosen:
-            entry, lists = os.path.relpath(each.file, checkout.resolve()), each.code.source(each.roots).lists
-            names = {pattern} if "*" not in pattern else {n for n in each.names if _ends(pattern, n)}
-            matching.append(Found(entry, tuple(names), lists, Path(each.code.root)))
+        for candidate in chosen:
+            entry, lists = (
+                os.path.relpath(candidate.file, checkout.resolve()),
+                candidate.code.source(candidate.roots).lists,
+            )
+            names = {pattern} if "*" not in pattern else {n for n in candidate.names if _ends(pattern, n)}
+            matching.append(Found(entry, tuple(names), lists, Path(candidate.code.root)))
         for one in matching:
             first = found.get(digest := one.digest, one)
             found[digest] = replace(first, assets=tuple(sorted({*first.assets, *one.assets})))

@@ -130,9 +130,9 @@ def _modules_run(words: str) -> list[str]:
 def _read_imports(text: Text) -> None:
     code = text.code
     text.runs = _modules_run(" ".join(text.strings))
-    for found in _IMPORT.finditer(code):
-        if head := _FROM.search(code[code.rfind("\n", 0, found.start()) + 1 : found.start()]):
-            for name, alias in re.findall(r"([\w.]+|\*)(?:\s+as\s+(\w+))?", found[1]):
+    for match in _IMPORT.finditer(code):
+        if head := _FROM.search(code[code.rfind("\n", 0, match.start()) + 1 : match.start()]):
+            for name, alias in re.findall(r"([\w.]+|\*)(?:\s+as\s+(\w+))?", match[1]):
                 text.imports.append((head[1], name, alias) if head[1] else (name, "", alias))
     if any(word in code for word in ("import_", "spec_from", "runpy", "pkgutil", "exec(")):
         fixed = r'import_module\("\d+"\)'

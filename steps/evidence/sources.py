@@ -46,10 +46,10 @@ def form_of(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
     """The form with the lists of each asset. It has equal lists once."""
     form, by_content, by_id = SourcesForm(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
     for asset, lists in sources.items():
-        for each in lists:
-            if id(each) not in by_id:
-                by_id[id(each)] = by_content.setdefault(frozenset(each.items()), len(form.lists))
-                form.lists.extend([each] if len(by_content) > len(form.lists) else [])
+        for file_list in lists:
+            if id(file_list) not in by_id:
+                by_id[id(file_list)] = by_content.setdefault(frozenset(file_list.items()), len(form.lists))
+                form.lists.extend([file_list] if len(by_content) > len(form.lists) else [])
         form.assets[asset] = sorted({by_id[id(each)] for each in lists})
     return form
 

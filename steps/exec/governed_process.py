@@ -122,11 +122,11 @@ def require_assets(plan: ProcessPlan, document: TomlDocument) -> None:
     """Raises: ConfigError: the name of an asset is wrong, or its file is another asset according to its records."""
     governed = read_governed_assets(node_place(plan.home))
     for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
-        for name, each in files.items():
-            if problem := name_problem(each.asset, governed):
+        for name, entry in files.items():
+            if problem := name_problem(entry.asset, governed):
                 raise document.error((kind, name, "asset"), problem)
-            file, is_input = plan.path(each.file), kind == "inputs"
-            if problem := file_problem(each.asset, each.partition, file, governed, is_input=is_input):
+            file, is_input = plan.path(entry.file), kind == "inputs"
+            if problem := file_problem(entry.asset, entry.partition, file, governed, is_input=is_input):
                 raise document.error((kind, name, "file"), problem)
 
 

@@ -201,14 +201,14 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
     """
     plan = document.convert(ProcessPlan, _WANTED)
     for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
-        for name, each in files.items():
+        for name, entry in files.items():
             if not _NAME.fullmatch(name):
                 raise document.error(
                     (kind, name),
                     "the name of an input or output has lower-case letters, digits and _, because it becomes part of an"
                     " environment variable",
                 )
-            local_path(document.place((kind, name, "file")), each.file)
+            local_path(document.place((kind, name, "file")), entry.file)
     for name, output in plan.outputs.items():
         _require_file_name(plan.path(output.file), document.place(("outputs", name, "file")))
         require_room(plan.path(output.file))
@@ -245,9 +245,9 @@ def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: s
 def _require_places_of_their_own(plan: ProcessPlan, document: TomlDocument) -> None:
     """Check that no output replaces another output, or an input that is another asset."""
     read: dict[Path, set[tuple[str, str]]] = {}
-    for each in plan.inputs.values():
-        for place in _places(plan.path(each.file)):
-            read.setdefault(place, set()).add((each.asset, each.partition))
+    for entry in plan.inputs.values():
+        for place in _places(plan.path(entry.file)):
+            read.setdefault(place, set()).add((entry.asset, entry.partition))
     taken: set[Path] = set()
     for name, output in plan.outputs.items():
         places, slot = _places(plan.path(output.file)), (output.asset, output.partition)

@@ -63,12 +63,12 @@ class Delta(Lake):
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
         values, vectors = values.filter(self._test), self._vectors()
         added = added.select(["path", "size_bytes", "num_records"]).take(values[""])
-        for each, own in zip(added.to_pylist(), values.to_pylist(), strict=True):
-            name = unquote(each["path"])
+        for action, own in zip(added.to_pylist(), values.to_pylist(), strict=True):
+            name = unquote(action["path"])
             deleted = sorted(vectors.get(name.rpartition("/")[2], ()))
             facts = (*(json.dumps([column, own[column]], default=str) for column in columns), *deleted)
-            self._partitions[name], rows = own, 0 if deleted else each["num_records"] or 0
-            yield DataFile(self._file(name, each["size_bytes"]), rows, facts, hides_rows=bool(deleted))
+            self._partitions[name], rows = own, 0 if deleted else action["num_records"] or 0
+            yield DataFile(self._file(name, action["size_bytes"]), rows, facts, hides_rows=bool(deleted))
 
     def _vectors(self) -> dict[str, list[str]]:
         """The hashes of the deletion vectors, by the last part of their data file's name."""

@@ -58,8 +58,8 @@ class Iceberg(Lake):
         table, every = self._table, import_module("pyiceberg.expressions").AlwaysTrue()
         reader = import_module("pyiceberg.io.pyarrow").ArrowScan
         scan = reader(table.metadata, table.io, table.schema().select(*names), every)
-        for each in sorted(files, key=lambda each: each.file.name):
-            yield scan.to_table([self._tasks[each]]).select(names)
+        for data_file in sorted(files, key=lambda data_file: data_file.file.name):
+            yield scan.to_table([self._tasks[data_file]]).select(names)
 
     def rewriting(self, emptied: Sequence[str] = ()) -> str:
         without = f".drop_columns({list(emptied)})" if emptied else ""
@@ -89,8 +89,8 @@ class Iceberg(Lake):
                 yield pa.field(field.name, value.type, metadata={FIELD_ID: str(field.source_id)}), value
 
     def earlier(self) -> Iterator[Lake]:
-        for each in reversed(self._table.history()[:-1]):
-            yield Iceberg(self._table, self.where, each.snapshot_id)
+        for entry in reversed(self._table.history()[:-1]):
+            yield Iceberg(self._table, self.where, entry.snapshot_id)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         io, path = self._table.io, self._path(name)

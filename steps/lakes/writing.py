@@ -201,20 +201,22 @@ class LakeOutput:
         found = replace(found, media_type=found.media_type + met, older_columns=older)
         return with_older_rows(found, kept=has_old)
 
-    def adopted(self, lake: Lake, found: Measured) -> Measured:
+    def adopted(self, lake: Lake, measurement: Measured) -> Measured:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
         previous, permitted = self._recorded(UNBOUND), self._held.permitted
         met = _met_in(previous) if _met_in(previous) and self._was_compacted(lake) else ""
         try:
             self._require_same_keys(previous, must_know=True)
-            found = self._checked(found, lake, as_met(permitted) if met == self._met(lake) else permitted)
+            measurement = self._checked(
+                measurement, lake, as_met(permitted) if met == self._met(lake) else permitted
+            )
         except UnwritableError as exc:
             raise unwritable(
                 exc.cause.code, f"{lake.name} has old rows, and {_fact(exc)}. Rebuild the table"
             ) from None
         with readable():
             self._require_files(lake, lake.files)
-        return with_older_rows(replace(found, media_type=found.media_type + met), kept=True)
+        return with_older_rows(replace(measurement, media_type=measurement.media_type + met), kept=True)
 
     def _require_new_rows(self, lake: Lake, given: Given) -> None:
         """Check that the look at the table can have seen some of the step's rows."""
@@ -277,12 +279,16 @@ class LakeOutput:
         return unwritable(code, problem, **error.cause.parameters)
 
     def _checked(
-        self, found: Measured, lake: Lake, permitted: PermittedOutput | None = None, seen: Seen | None = None
+        self,
+        measurement: Measured,
+        lake: Lake,
+        permitted: PermittedOutput | None = None,
+        seen: Seen | None = None,
     ) -> Measured:
         """The content with its permitted columns, after a look at all rows."""
         held = replace(self._held, permitted=permitted or self._held.permitted)
         given = Given(names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True)
-        return within_permit(found, seen or lake.seen(lake.files), held, given)
+        return within_permit(measurement, seen or lake.seen(lake.files), held, given)
 
     def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
         try:
@@ -297,15 +303,20 @@ class LakeOutput:
         rows, hashes = lake.rows(lake.files), dict(self._hashes)
         # Earlier snapshots may have expired.
         with contextlib.suppress(Exception):
-            for each in islice(lake.earlier(), SNAPSHOTS_MAX):
-                if each.rows(each.files) == rows and self._recorded(each.content(hashes)).admitted:
-                    return content_digest(each.table()) == content_digest(lake.table())
+            for snapshot in islice(lake.earlier(), SNAPSHOTS_MAX):
+                if (
+                    snapshot.rows(snapshot.files) == rows
+                    and self._recorded(snapshot.content(hashes)).admitted
+                ):
+                    return content_digest(snapshot.table()) == content_digest(lake.table())
         return False
 
-    def _recorded(self, found: Measured) -> ReadAnswer:
+    def _recorded(self, measurement: Measured) -> ReadAnswer:
         """The node's comparison of a content with the newest record."""
         permitted, realm = self._held.permitted, self._course.answer.apart
-        form = ReadForm("", permitted.asset, found.digest, found.size, permitted.partition, realm=realm)
+        form = ReadForm(
+            "", permitted.asset, measurement.digest, measurement.size, permitted.partition, realm=realm
+        )
         try:
             return self._course.client.read(form)
         except NodeError as exc:
@@ -378,10 +389,10 @@ def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
             what = "replaces" if name in allowed else "withholds"
             said = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
             raise unwritable(NOT_ENFORCEABLE, said)
-    for each in withheld_groups(permitted) if mode.merge_on else ():
-        if each.code == MIN_GROUP_ROWS:
-            what = "replaces the" if keeps(permitted, each.column) else "withholds their"
-            said = f"a merge can make groups small, and the permit {what} column {each.column!r}"
+    for obligation in withheld_groups(permitted) if mode.merge_on else ():
+        if obligation.code == MIN_GROUP_ROWS:
+            what = "replaces the" if keeps(permitted, obligation.column) else "withholds their"
+            said = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
 
 

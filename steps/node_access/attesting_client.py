@@ -117,14 +117,16 @@ class AttestingClient(NodeClient):
         own = {digest.hex() for digest in given.digests(given.assets).values()} if given else set[str]()
         try:
             asked = ChallengesForm(intent, *(device.identity() if device is not None else ()))
-            for each in self._post("/v1/challenges", asked, list[Challenged]):
-                named, node_key = bytes.fromhex(each.intent), bytes.fromhex(each.node_key)
-                answered = [bytes.fromhex(challenge) for challenge in each.challenges]
-                sources = sorted(own.intersection(each.sources))
+            for binding_parts in self._post("/v1/challenges", asked, list[Challenged]):
+                named, node_key = bytes.fromhex(binding_parts.intent), bytes.fromhex(binding_parts.node_key)
+                answered = [bytes.fromhex(challenge) for challenge in binding_parts.challenges]
+                sources = sorted(own.intersection(binding_parts.sources))
                 measured = context.measurement(map(bytes.fromhex, sources))
                 binding = binding_of(named, node_key, key, measured, answered)
-                quoted = encode(device.quote(binding, each.wrapped)) if device is not None else b""
-                form = EvidenceForm(each.intent, context, each.challenges, key, quoted, sources)
+                quoted = encode(device.quote(binding, binding_parts.wrapped)) if device is not None else b""
+                form = EvidenceForm(
+                    binding_parts.intent, context, binding_parts.challenges, key, quoted, sources
+                )
                 self._post("/v1/evidence", form, EvidenceAnswer)
         except ConfigError as exc:
             raise DeviceFailedError(str(exc)) from exc

@@ -134,7 +134,7 @@ def _is_place(text: str) -> bool:
     return is_path or _URL.fullmatch(text) is not None
 
 
-def shaped(found: Measured, value: object, restricted: Restricted | None) -> Measured:
+def shaped(measurement: Measured, value: object, restricted: Restricted | None) -> Measured:
     """The content with the rows and columns of a table. The levels of a named index count as columns.
 
     If a value is no table and only leads to its data, this is `UNBOUND`.
@@ -143,11 +143,11 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
         UnwritableError: a column has no name.
     """
     if is_batch_frame(value):
-        return replace(found, columns=cast("Any", value).columns)
+        return replace(measurement, columns=cast("Any", value).columns)
     if not is_table(value) or is_spark(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
-        is_kept = restricted is None and (found.media_type == PICKLE or found.bound_by == "value")
-        return UNBOUND if is_kept and (names_place(value) or leads_elsewhere(value)) else found
+        is_kept = restricted is None and (measurement.media_type == PICKLE or measurement.bound_by == "value")
+        return UNBOUND if is_kept and (names_place(value) or leads_elsewhere(value)) else measurement
     from comity.steps.tables.arrow import column_names, pd
 
     table: Any = value
@@ -156,7 +156,7 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
         raise unwritable("columns_not_named", f"column {names.index('') + 1} has no name: give it one")
     levels: list[Any] = list(table.index.names) if isinstance(table, pd.DataFrame) else []
     levels = [name for name in levels if isinstance(name, str) and name and name not in names]
-    return replace(found, rows=len(table), columns=[*levels, *names])
+    return replace(measurement, rows=len(table), columns=[*levels, *names])
 
 
 def file_content(path: AnyPath) -> Measured:
@@ -167,8 +167,8 @@ def file_content(path: AnyPath) -> Measured:
     """
     found: dict[str, list[Any]] = {}
     begins = b""
-    for name, each in files_below(path):
-        with each.open("rb") as file:
+    for name, file_path in files_below(path):
+        with file_path.open("rb") as file:
             begins = file.read(1)
             file.seek(0)
             found[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]

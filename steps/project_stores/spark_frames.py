@@ -177,10 +177,14 @@ def frame_content(frame: Any) -> Measured:
         return measured(engine, rows, is_applied=False)
 
 
-def as_applied(found: Measured) -> Measured:
+def as_applied(measurement: Measured) -> Measured:
     """The content of a stored frame that Comity has brought within its permit."""
-    is_own = found.media_type == engine_type(Spark.dialect, is_applied=False)
-    return replace(found, media_type=engine_type(Spark.dialect, is_applied=True)) if is_own else found
+    is_own = measurement.media_type == engine_type(Spark.dialect, is_applied=False)
+    return (
+        replace(measurement, media_type=engine_type(Spark.dialect, is_applied=True))
+        if is_own
+        else measurement
+    )
 
 
 def columns_alone(frame: Any, permitted: PermittedOutput) -> Measured:

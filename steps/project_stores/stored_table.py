@@ -209,22 +209,22 @@ def require_placed(held: Held, given: Given, *, must_see: bool) -> None:
         return
 
 
-def within_permit(found: Measured, seen: Seen, held: Held, given: Given) -> Measured:
+def within_permit(measurement: Measured, seen: Seen, held: Held, given: Given) -> Measured:
     """The content with the rows and the permitted columns of a table.
 
     Raises:
         UnwritableError: the table has more than the permit allows.
     """
     if seen.frame is None:
-        return _within_permit(found, seen, _Stored(seen, held, given), held, given)
-    if is_in_engine(found.media_type) and found.bound_by == "table":
-        seen = replace(seen, rows=partial(int, found.rows))
+        return _within_permit(measurement, seen, _Stored(seen, held, given), held, given)
+    if is_in_engine(measurement.media_type) and measurement.bound_by == "table":
+        seen = replace(seen, rows=partial(int, measurement.rows))
     with in_spark(seen.frame, hides=True) as (engine, rows):
         stored = _StoredFrame(seen, held, given, FrameRows(engine, rows, "older"))
-        return _within_permit(found, seen, stored, held, given)
+        return _within_permit(measurement, seen, stored, held, given)
 
 
-def _within_permit(found: Measured, seen: Seen, stored: _Stored, held: Held, given: Given) -> Measured:
+def _within_permit(measurement: Measured, seen: Seen, stored: _Stored, held: Held, given: Given) -> Measured:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
     asked = list(held.permitted.obligations) if given.had_data else []
     try:
@@ -239,13 +239,13 @@ def _within_permit(found: Measured, seen: Seen, stored: _Stored, held: Held, giv
     except Exception as exc:  # noqa: BLE001  # its text may hold values
         said = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
         raise unwritable(NOT_ENFORCEABLE, said) from None
-    if found is UNBOUND:
-        return found
+    if measurement is UNBOUND:
+        return measurement
     if stored.has_own_column:
-        return replace(found, columns=())
+        return replace(measurement, columns=())
     with contextlib.suppress(Exception):
-        found = replace(found, rows=seen.rows())
-    return replace(found, columns=columns)
+        measurement = replace(measurement, rows=seen.rows())
+    return replace(measurement, columns=columns)
 
 
 class _Stored(Result):

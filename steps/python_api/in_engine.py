@@ -61,13 +61,13 @@ class InEngine(Place):
 
         return KeptInput(self.name, content, partners=self.is_partners)
 
-    def parsed(self, found: Found[Any]) -> object:
-        return arrow_table(found.content)
+    def parsed(self, version: Found[Any]) -> object:
+        return arrow_table(version.content)
 
-    def frame(self, found: Callable[[], Found[Any]]) -> Any:
+    def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
         with opened(self._table, self.asset.name) as target:
             if not isinstance(target.engine, Spark):
-                return super().frame(found)
+                return super().frame(read_version)
             # The table was verified before the block.
             with target.engine.shielded(f"{target} cannot be read"):
                 return target.engine.frame(target.rows(self._belongs))

@@ -45,12 +45,12 @@ class Place(ABC):
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, version: Found[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
 
-    def frame(self, found: Callable[[], Found[Any]]) -> Any:
-        """The table as a data frame of Spark. `found` verifies it. Raises: ConfigError: Spark does not have it."""
-        del found
+    def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
+        """The table as a data frame of Spark. `read_version` verifies it. Raises: ConfigError: Spark does not have it."""
+        del read_version
         raise ConfigError(
             f"{self.asset.name} is not in Spark: give it a table= in Spark, or a load= that returns a Spark frame"
         )

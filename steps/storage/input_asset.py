@@ -158,8 +158,8 @@ def _recorded(asset: StoredAsset, partition: str, ask: Callable[[Found[C]], Read
     return None
 
 
-def _vouched(found: Found[C], answer: ReadAnswer) -> Found[C]:
-    return replace(found, rows=answer.rows, actuation=answer.actuation)
+def _vouched(version: Found[C], answer: ReadAnswer) -> Found[C]:
+    return replace(version, rows=answer.rows, actuation=answer.actuation)
 
 
 _UNKNOWN: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_another"})

@@ -119,9 +119,13 @@ LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
 """The media type of the files of a Delta or Iceberg table."""
 
 
-def with_older_rows(found: Measured, *, kept: bool) -> Measured:
+def with_older_rows(measurement: Measured, *, kept: bool) -> Measured:
     """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
-    return replace(found, media_type=found.media_type + OLDER_ROWS) if kept and found.media_type else found
+    return (
+        replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
+        if kept and measurement.media_type
+        else measurement
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,9 +339,9 @@ def portions(new: Iterable[T], prepared: Callable[[T], Prepared]) -> Iterator[li
     """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
     some: list[T] = []
     size = 0
-    for each in new:
-        some.append(each)
-        size += prepared(each).size
+    for version in new:
+        some.append(version)
+        size += prepared(version).size
         if len(some) == TOGETHER_MAX or size >= TOGETHER_BYTES:
             yield some
             some, size = [], 0

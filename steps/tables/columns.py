@@ -76,13 +76,13 @@ def type_names(schema: Any) -> dict[str, str]:
     return {str(field.name): str(_plain(field.type)) for field in schema}
 
 
-def same_type(found: str, wanted: str) -> bool:
+def same_type(actual: str, wanted: str) -> bool:
     """Whether a column of a type, by its name in Arrow, is of the declared type, by its meaning.
 
     `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
     a type whose name is not known.
     """
-    meant, meaning = _MEANINGS.get(_word(wanted)), _FOUND.get(_word(found))
+    meant, meaning = _MEANINGS.get(_word(wanted)), _FOUND.get(_word(actual))
     return meant is None or meaning is None or meaning in meant
 
 
@@ -160,8 +160,8 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
     for partition, wanted in belongs.items():
         # A local time in the hour that comes twice goes to the first of the two.
         rows = left
-        for column, each in wanted.items():
-            rows = pc.and_(rows, _inside(named.column(column), each, typed=True))
+        for column, condition in wanted.items():
+            rows = pc.and_(rows, _inside(named.column(column), condition, typed=True))
         left = pc.and_not(left, rows)
         if isinstance(table, pd.DataFrame):
             tables[partition] = table[rows.to_numpy(zero_copy_only=False)]

@@ -306,7 +306,7 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
 
 def _fitting(rows: Lines) -> tuple[int, list[bool]]:
     """The number of cells that most rows have, and for each row whether it has a cell for each column with a value."""
-    below = list(dropwhile(lambda each: each[1][0].startswith("#"), rows)) or rows
+    below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
     filled = [
         max(place for place, cell in enumerate(row) if cell.strip() or not place) + 1 for _, row in rows
@@ -318,12 +318,12 @@ def _fitting(rows: Lines) -> tuple[int, list[bool]]:
 def _separated(file: _File, above: int, separator: str) -> _File:
     """The file with the separator that divides most of the first rows alike."""
     parts: dict[str, float] = {}
-    for each in separator or _SEPARATORS:
+    for candidate in separator or _SEPARATORS:
         with contextlib.suppress(UnwritableError):
-            rows = replace(file, separator=each).sample(above)
+            rows = replace(file, separator=candidate).sample(above)
             width, fitting = _fitting(rows) if rows else (0, [])
             if width > 1 and 2 * sum(fitting) > len(rows):
-                parts[each] = sum(fitting) / len(rows)
+                parts[candidate] = sum(fitting) / len(rows)
     best = [each for each, part in parts.items() if part == max(parts.values())]
     if len(best) > 1:
         _refuse(

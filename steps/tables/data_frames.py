@@ -244,8 +244,8 @@ def _polars_frame(table: Table) -> Any:
 def _named(annotation: object) -> Iterator[object]:
     """The classes in an annotation, however deep."""
     yield typing.get_origin(annotation) or annotation
-    for each in typing.get_args(annotation):
-        yield from _named(each)
+    for argument in typing.get_args(annotation):
+        yield from _named(argument)
 
 
 def kind_of_class(given: object) -> str | None:

@@ -97,8 +97,8 @@ def leaves_of(kind: Any) -> Iterator[Any]:
     if kind.id not in NESTED:
         yield kind
         return
-    for _, each in children_of(kind):
-        yield from leaves_of(each)
+    for _, child in children_of(kind):
+        yield from leaves_of(child)
 
 
 def mark_of(leaf: Any) -> str:

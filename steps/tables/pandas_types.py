@@ -172,9 +172,9 @@ def _is_own(entry: Mapping[str, Any], field: Any) -> bool:
     return bool(entry["numpy_type"] == _NULLABLE.get(str(field.type)))
 
 
-def _entries(said: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
+def _entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
     """The entry of each column in pandas' metadata, by the column's name in Arrow."""
-    return {entry.get("field_name", entry["name"]): entry for entry in (said or {}).get("columns", [])}
+    return {entry.get("field_name", entry["name"]): entry for entry in (metadata or {}).get("columns", [])}
 
 
 def _entry(field: Any, kind: str) -> dict[str, Any]:
@@ -187,8 +187,8 @@ def _entry(field: Any, kind: str) -> dict[str, Any]:
     }
 
 
-def _metadata(said: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
-    return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **said, "columns": columns})}
+def _metadata(metadata: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
+    return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **metadata, "columns": columns})}
 
 
 def without_attributes(table: Any) -> Any:

@@ -146,10 +146,10 @@ def shown_cases(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
     return [line.rstrip() for line in aligned(rows)]
 
 
-def in_words(said: Outcome) -> str:
-    if said.mode is Mode.DEFER:
-        return " and ".join(f"waits for {NEEDS.get(each.code, each.code)}" for each in said.needs)
-    return {Mode.EXECUTE: "runs", Mode.RESTRICT: "runs in part", Mode.REFUSE: "refused"}[said.mode]
+def in_words(outcome: Outcome) -> str:
+    if outcome.mode is Mode.DEFER:
+        return " and ".join(f"waits for {NEEDS.get(each.code, each.code)}" for each in outcome.needs)
+    return {Mode.EXECUTE: "runs", Mode.RESTRICT: "runs in part", Mode.REFUSE: "refused"}[outcome.mode]
 
 
 def shown(rule: str, names: PolicyNames, example: str) -> list[str]:
@@ -178,9 +178,9 @@ def test_all_attributes_are_listed() -> None:
         "principal": re.search(r"entity Subject .*?\{(.*?)\}", schema, re.DOTALL),
         "context": re.search(r"type Facts = \{(.*?)\}", schema, re.DOTALL),
     }
-    for whose, found in sections.items():
-        assert found is not None
-        assert {f"{whose}.{name}" for name in re.findall(r"(\w+):", found[1])} <= listed
+    for whose, section in sections.items():
+        assert section is not None
+        assert {f"{whose}.{name}" for name in re.findall(r"(\w+):", section[1])} <= listed
     resources = re.findall(r"entity (?:Asset|Column) .*?\{(.*?)\}", schema, re.DOTALL)
     assert {f"resource.{name}" for text in resources for name in re.findall(r"(\w+):", text)} <= listed
 

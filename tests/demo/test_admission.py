@@ -102,16 +102,16 @@ def decided_by_four(newcomer: Terminal, demo: Path) -> None:
         NodeClient.of_home(demo / name / "node", "reader").within("survival study")
         for name in (DRAFTER, *MEMBERS)
     ]
-    for each in (east, *members):
-        until(lambda each=each: each.status()["reachable"] == 4, 60, "all four to be connected")
-        said = each.status()
+    for client in (east, *members):
+        until(lambda reader=client: reader.status()["reachable"] == 4, 60, "all four to be connected")
+        said = client.status()
         assert (said["epoch"], said["quorum"]) == (4, 3)
     (decision,) = [row for row in east.decisions() if row["member"] == REGISTRY]
     shown = east.decision(decision["decision"])
     assert (shown["outcome"], shown["assets"]) == ("execute", [ENROLMENT])
     assert len({vote["member"] for vote in shown["votes"]}) >= 3
-    for each in members:
-        (intent,) = [row for row in each.intents() if row["member"] == REGISTRY]
+    for client in members:
+        (intent,) = [row for row in client.intents() if row["member"] == REGISTRY]
         assert (intent["intent"], intent["own_vote"]) == (shown["intent"], "execute")
     lineage = east.lineage(ENROLMENT)
     assert {each["asset"] for each in lineage["actuations"]} == {

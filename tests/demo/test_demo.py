@@ -99,7 +99,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
         [SCRIPTS / "demo", "--keep", place], capture_output=True, text=True, timeout=300, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    for said in (
+    for phrase in (
         "defs = govern(defs)",
         "by one vote (quorum 1): clinic.example execute",
         "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
@@ -108,7 +108,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
         "Level: re-judged",
         "Rows that follow from the records: 4 of 4 rows",
     ):
-        assert said in done.stdout
+        assert phrase in done.stdout
     assert processes_naming(str(place)) == []
     audit = [SCRIPTS / "demo-audit", "--json", place]
     verified = json.loads(subprocess.run(audit, capture_output=True, check=True).stdout)

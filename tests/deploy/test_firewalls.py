@@ -87,7 +87,7 @@ class Site:
 
     def open_proposal(self):
         (said,) = self.until(
-            "coalition proposals --coalition study", lambda found: found and found[0]["yours"]
+            "coalition proposals --coalition study", lambda proposals: proposals and proposals[0]["yours"]
         )
         return said["draft"][:16]
 
@@ -177,7 +177,7 @@ def test_four_organizations_with_one_open_port_join_decide_change_a_policy_and_a
             draft = site.open_proposal()
             site.type(f"coalition sign {draft}")
         for site in sites:
-            site.until("coalition show --coalition study", lambda said: said["epoch"] == 3)
+            site.until("coalition show --coalition study", lambda coalition: coalition["epoch"] == 3)
         assert step(north) == ["days", "3"]
 
         north.type(f"lineage export visits --coalition study --out {place}/visits.bundle")

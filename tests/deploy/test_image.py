@@ -202,9 +202,9 @@ def test_the_api_of_kubernetes_knows_every_field() -> None:
     from kubernetes.client import ApiClient
 
     client = ApiClient()
-    for each in (SET, *SERVICES):
-        model = client._ApiClient__deserialize(each, f"V1{each['kind']}")
-        assert client.sanitize_for_serialization(model) == each
+    for manifest in (SET, *SERVICES):
+        model = client._ApiClient__deserialize(manifest, f"V1{manifest['kind']}")
+        assert client.sanitize_for_serialization(model) == manifest
 
 
 def test_one_pod_has_the_volume_and_runs_as_the_image_does() -> None:
@@ -212,8 +212,8 @@ def test_one_pod_has_the_volume_and_runs_as_the_image_does() -> None:
     assert (SET["spec"]["replicas"], claim["spec"]["accessModes"]) == (1, ["ReadWriteOncePod"])
     assert last("USER") == "{runAsUser}:{runAsGroup}".format(**POD["securityContext"])
     assert (NODE["args"], NODE["image"]) == (words_of("CMD"), PREPARE["image"])
-    for each in (PREPARE, NODE):
-        assert each["volumeMounts"] == [{"name": claim["metadata"]["name"], "mountPath": last("VOLUME")}]
+    for container in (PREPARE, NODE):
+        assert container["volumeMounts"] == [{"name": claim["metadata"]["name"], "mountPath": last("VOLUME")}]
     assert f" HOME={last('VOLUME')} " in last("ENV")
 
 

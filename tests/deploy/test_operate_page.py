@@ -30,8 +30,8 @@ def test_places_and_users_are_those_of_the_files() -> None:
     assert "COMITY_HOME=/var/lib/comity " in UNIT
     assert "User=comity\n" in UNIT
     assert "USER 10001:10001\n" in IMAGE
-    for said in ("/opt/comity", "/var/lib/comity", "user `comity`", "10001"):
-        assert said in PAGE
+    for phrase in ("/opt/comity", "/var/lib/comity", "user `comity`", "10001"):
+        assert phrase in PAGE
 
 
 def test_the_home_is_there_for_its_user_before_it_is_filled() -> None:

@@ -39,8 +39,8 @@ class Router:
             )
             for n in range(count)
         ]
-        for each in said:
-            self.router.mcache.put(each)
+        for message in said:
+            self.router.mcache.put(message)
         return [each.from_id + each.seqno for each in said]
 
     async def hears(self, control: rpc_pb2.ControlMessage) -> None:
@@ -77,9 +77,9 @@ def ihave(*ids: bytes, topic: str = TOPIC) -> rpc_pb2.ControlMessage:
 
 SPELLINGS: dict[str, Callable[[bytes], bytes]] = {
     "raw": bytes,
-    "hex": lambda said: said.hex().encode(),
-    "capitals": lambda said: said.hex().upper().encode(),
-    "spaced": lambda said: said.hex(" ").encode(),
+    "hex": lambda message_id: message_id.hex().encode(),
+    "capitals": lambda message_id: message_id.hex().upper().encode(),
+    "spaced": lambda message_id: message_id.hex(" ").encode(),
 }
 
 
@@ -116,8 +116,8 @@ async def test_of_what_a_peer_announces_so_much_is_asked_for(router: Router) -> 
 
 async def test_what_is_known_hides_nothing_that_is_lacking(router: Router) -> None:
     ids = [number.to_bytes(46, "big") for number in range(NAMED_MAX + 1)]
-    for each in ids[: NAMED_MAX - 1]:
-        router.router.pubsub.seen_messages.add(each)
+    for message_id in ids[: NAMED_MAX - 1]:
+        router.router.pubsub.seen_messages.add(message_id)
     await router.hears(ihave(*ids))
     assert router.wanted == [ids[NAMED_MAX - 1]]
 

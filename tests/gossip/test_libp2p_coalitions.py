@@ -55,10 +55,10 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
     south = await started(nursery, "south", SECOND)
     earlier = await started(nursery, "earlier", None)
     others = [north.for_coalition(each, answering(b"")) for each in (SECOND, UNKNOWN)]
-    for each in others:
-        await nursery.start(each.run)
-    for each in (*others, north, south, earlier):
-        each.set_peers(dialled)
+    for transport in others:
+        await nursery.start(transport.run)
+    for transport in (*others, north, south, earlier):
+        transport.set_peers(dialled)
 
     assert [await asked(each) for each in (north, south, earlier)] == [b"first", b"second", b"second"]
     await trio.to_thread.run_sync(eventually, lambda: all(each.faults() for each in others))
@@ -77,9 +77,9 @@ async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: tri
     for name, (first, *others) in joined.items():
         gossip = GossipSettings(topic_of(first), 10**18)
         nodes[name, first] = await started(nursery, name, None if name == "earlier" else first, gossip=gossip)
-        for each in others:
-            nodes[name, each] = nodes[name, first].for_coalition(each, answering(b""))
-            await nursery.start(nodes[name, each].run)
+        for coalition_id in others:
+            nodes[name, coalition_id] = nodes[name, first].for_coalition(coalition_id, answering(b""))
+            await nursery.start(nodes[name, coalition_id].run)
     for (name, coalition), transport in nodes.items():
         peers = [n for n, c in nodes if c == coalition and n != name]
         transport.set_peers([Peer(name_of(n), key_of(n), nodes[n, coalition].addresses) for n in peers])

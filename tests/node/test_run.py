@@ -149,7 +149,7 @@ async def test_a_socket_that_was_left_behind_is_replaced(place: Path) -> None:
     left.close()
     async with street() as here:
         house = await here.start(home)
-        assert (await house.until(lambda said: True))["member"] == NORTH
+        assert (await house.until(lambda status: True))["member"] == NORTH
 
 
 async def test_a_file_in_the_place_of_the_socket_is_not_removed(place: Path) -> None:
@@ -213,7 +213,7 @@ async def test_a_side_file_that_cannot_be_written_ends_no_node(place: Path) -> N
     with capture_logs() as lines:
         async with street() as here:
             house = await here.start(home)
-            await house.until(lambda said: said["votes"])
+            await house.until(lambda status: status["votes"])
     told = {line["event"] for line in lines}
     assert {"governed_not_written", "coalition_not_written"} <= told
 
@@ -422,7 +422,7 @@ async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
     assert (deferred.outcome, permitted.outcome) == ("defer", "execute")
     await north.end()
     again = await here.start(homes[NORTH])
-    await again.until(lambda said: said["reachable"] == 4)
+    await again.until(lambda status: status["reachable"] == 4)
     answer = await again.ask(lambda client: client.step(permitted.intent))
     assert (answer.outcome, answer.permit) == ("execute", permitted.permit)
     assert (await again.ask(lambda client: client.step(deferred.intent))).outcome in ("defer", "held")

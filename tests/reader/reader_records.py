@@ -275,17 +275,17 @@ def check_epoch(epoch: Record, chain: Sequence[Record], commits: Iterable[Record
     return chosen
 
 
-def is_voice(said: Record, chain: Sequence[Record]) -> bool:
+def is_voice(statement: Record, chain: Sequence[Record]) -> bool:
     """Whether a statement is by a key that speaks for its member after the last epoch (epochs.md section 4.2)."""
-    member, key = said.author
+    member, key = statement.author
     listed = [entries(epoch).get(member, [])[1:] for epoch in reversed(chain)]
     if not listed[0] or key == key_id(listed[0][0]):
         return bool(listed[0])
     count = next((place for place, entry in enumerate(listed) if entry != listed[0]), len(listed))
     since = chain[-count].body["started"]
     return (
-        bool(read_record(said.body["certificate"]).header["at"] >= since)
-        if "certificate" in said.body
+        bool(read_record(statement.body["certificate"]).header["at"] >= since)
+        if "certificate" in statement.body
         else False
     )
 
@@ -299,7 +299,7 @@ def chosen_by(chain: Sequence[Record], epoch: bytes, commits: Iterable[Record]) 
     for commit in commits:
         with suppress(Bad):
             found.append(("certificate" in read_body(commit).body, commit.id, commit))
-    for _, _, commit in sorted(found, key=lambda each: each[:2]):
+    for _, _, commit in sorted(found, key=lambda candidate: candidate[:2]):
         if commit.kind != "commit" or commit.header.get("subject") != [epoch]:
             continue
         with suppress(Bad):
@@ -310,7 +310,7 @@ def chosen_by(chain: Sequence[Record], epoch: bytes, commits: Iterable[Record]) 
             if same == (before.header.get("coalition", before.id), before.id, epoch):
                 ballots.setdefault(body["ballot"], {}).setdefault(commit.header["member"], verified)
     full = [said for _, said in sorted(ballots.items()) if len(said) >= quorum(before)]
-    first = sorted(full[0].items(), key=lambda said: ("certificate" in said[1].body, said[0])) if full else []
+    first = sorted(full[0].items(), key=lambda pair: ("certificate" in pair[1].body, pair[0])) if full else []
     return [commit for _, commit in sorted(first[: quorum(before)])]
 
 
@@ -353,8 +353,11 @@ def check_proof(record: Record, own: dict[tuple[str, bytes, bool], Key], vouched
         return
     try:
         said = shown(record.body)
-        for each in said:
-            need(each.kind == kind and each.header["coalition"] == record.header["coalition"], "proof_wrong")
+        for statement in said:
+            need(
+                statement.kind == kind and statement.header["coalition"] == record.header["coalition"],
+                "proof_wrong",
+            )
         one, other = (verify_record(each, own, vouched) for each in said)
     except Bad as error:
         raise Bad(

@@ -33,8 +33,8 @@ Vouching = tuple[str, bytes, tuple[str, ...]]
 """An asset, the coalition that vouched for a crossing into it, and the members that signed."""
 
 
-def digest_of(domain: str, **said: Any) -> bytes:
-    return hashlib.sha256(encode({"domain": f"comity {domain} v1", **said})).digest()
+def digest_of(domain: str, **fields: Any) -> bytes:
+    return hashlib.sha256(encode({"domain": f"comity {domain} v1", **fields})).digest()
 
 
 # Section 3 ------------------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ def covered_under(bundle: Bundle, permit: Record, recognised: dict[bytes, Form])
     covered: Covered = {}
     left, reasons = set(), []
     vouchers = filter(None, (bundle.find(i, "voucher") for i in relied))
-    for voucher in sorted(vouchers, key=lambda each: (each.body["statement"]["not_after"], each.id)):
+    for voucher in sorted(vouchers, key=lambda voucher: (voucher.body["statement"]["not_after"], voucher.id)):
         try:
             signers = signers_of(bundle, voucher, recognised, t)
         except Bad as error:

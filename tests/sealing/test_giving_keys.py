@@ -126,10 +126,10 @@ def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(h
     assert keys_for(institute, permitted)
 
     north.comity("coalition", "dismiss", institute.name, "--out", here.place / "next.toml")
-    for each in (south, east, institute):
-        each.comity("coalition", "sign", here.place / "next.toml")
-    for each in (north, south, east):
-        each.comity("coalition", "join", here.place / "next.toml")
+    for member in (south, east, institute):
+        member.comity("coalition", "sign", here.place / "next.toml")
+    for member in (north, south, east):
+        member.comity("coalition", "join", here.place / "next.toml")
     eventually(lambda: refusal(asked))
     with pytest.raises(comity.StepError):
         study.pool(wait_max_s=0.0)

@@ -91,9 +91,9 @@ def test_no_changed_file_opens():
     places = range(len(MAGIC), len(whole))
     changed += [whole[:at] + bytes([whole[at] ^ random.randrange(1, 256)]) + whole[at + 1 :] for at in places]
     changed += [MAGIC + random.randbytes(random.randrange(200)) for _ in range(500)]
-    for each in changed:
+    for content in changed:
         with pytest.raises(FileError, match="cut or changed"):
-            sealed_in(PATH, each).opened(KEY)
+            sealed_in(PATH, content).opened(KEY)
 
 
 def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):

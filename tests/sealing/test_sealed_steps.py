@@ -207,8 +207,8 @@ def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
         study.pool()
 
 
-def _records(said):
-    return [said["record"]] if "record" in said else said["records"]
+def _records(answer):
+    return [answer["record"]] if "record" in answer else answer["records"]
 
 
 def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, monkeypatch):
@@ -234,12 +234,12 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     assert "partners could then read" in north.says("key", "unseal", study.shared, status=1)
 
     # A cut file holds up no other, and a file that is not the recorded version stays as it is.
-    for wrong, said in ((MAGIC, "cut or changed"), (b"other", "not the recorded version")):
-        other = here.place / said.replace(" ", "_")
+    for wrong, problem in ((MAGIC, "cut or changed"), (b"other", "not the recorded version")):
+        other = here.place / problem.replace(" ", "_")
         north.comity("key", "unseal", shutil.copytree(own, other))
         (other / "released.parquet").write_bytes(wrong)
         answer = north.comity("key", "seal", other, status=1)
-        assert (answer["changed"], said in answer["problems"][0]) == (1, True)
+        assert (answer["changed"], problem in answer["problems"][0]) == (1, True)
         shutil.rmtree(other)
 
     north.comity("node", "backup", "--force", "--new-secret", study.backup)

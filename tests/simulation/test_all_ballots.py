@@ -138,13 +138,13 @@ def test_no_run_chooses_two_epochs() -> None:
     assert states > 10_000, "the members hardly said anything"
 
 
-def commits_below(said: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
+def commits_below(statements: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
     """Without the rule about lower ballots."""
-    return may_commit(said._replace(last=-1), choice, prepared)
+    return may_commit(statements._replace(last=-1), choice, prepared)
 
 
-def forgets_its_lock(said: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
-    return may_prepare(said._replace(lock=None), choice, prepared)
+def forgets_its_lock(statements: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
+    return may_prepare(statements._replace(lock=None), choice, prepared)
 
 
 @pytest.mark.parametrize(

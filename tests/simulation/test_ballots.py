@@ -160,7 +160,9 @@ def planted_commits_below(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members that commit in a ballot below their last one."""
     original = succession_module.may_commit
     monkeypatch.setattr(
-        succession_module, "may_commit", lambda said, *rest: original(said._replace(last=-1), *rest)
+        succession_module,
+        "may_commit",
+        lambda statements, *rest: original(statements._replace(last=-1), *rest),
     )
 
 
@@ -168,7 +170,9 @@ def planted_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members that forget which epoch they have committed."""
     original = succession_module.may_prepare
     monkeypatch.setattr(
-        succession_module, "may_prepare", lambda said, *rest: original(said._replace(lock=None), *rest)
+        succession_module,
+        "may_prepare",
+        lambda statements, *rest: original(statements._replace(lock=None), *rest),
     )
 
 

@@ -59,9 +59,9 @@ def test_the_tests_of_a_row_exist(rule: dict[str, Any]) -> None:
     named = rule["shown_by"]
     assert named
     assert len(set(named)) == len(named)
-    for each in named:
-        path, _, name = each.partition("::")
-        assert name in functions_of(path), each
+    for test in named:
+        path, _, name = test.partition("::")
+        assert name in functions_of(path), test
 
 
 def test_sentences_are_cut_as_they_are_meant() -> None:

@@ -95,15 +95,15 @@ class Region:
 
     def pool(self) -> None:
         """The other clinics release, and the carrier pools that in the region."""
-        for each in self.members[1:]:
-            each.make("secret_released")
+        for member in self.members[1:]:
+            member.make("secret_released")
         self.carrier.make("secret_pool", *(f"{each.name}/secret_released" for each in self.members[1:]))
 
     def agree(self, to: str, asset: str = "*/regional") -> list[str]:
         said = [agree(each, self.name, to, asset) for each in self.members[1:]]
-        for each in self.members:
+        for member in self.members:
             eventually(
-                lambda each=each: {*said} <= {t["transition"] for t in each.reader(self.name).transitions()}
+                lambda peer=member: {*said} <= {t["transition"] for t in peer.reader(self.name).transitions()}
             )
         return said
 

@@ -48,8 +48,8 @@ def differences(promised: str, value: Any) -> list[str]:
 def _validator(text: str) -> Any:
     wanted = [eval(each, dict(_TYPES)) for each in text.split(" | ")]  # noqa: S307  # an annotation of our own
     schemas, components = msgspec.json.schema_components(wanted, ref_template="#/$defs/{name}")
-    for each in components.values():
+    for component in components.values():
         # Programs have to expect further fields. Here each has to be in the type.
-        each["additionalProperties"] = False
+        component["additionalProperties"] = False
     one_of = schemas[0] if len(schemas) == 1 else {"anyOf": list(schemas)}
     return jsonschema_rs.validator_for({**one_of, "$defs": components})

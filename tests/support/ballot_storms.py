@@ -331,16 +331,16 @@ class Ballots(Town):
                 heard.append((body.ballot, record.header.kind == "commit", body.epoch))
         return heard
 
-    def _is_prepared(self, said: Prepare, after: int) -> bool:
+    def _is_prepared(self, prepare: Prepare, after: int) -> bool:
         """Whether a quorum has prepared an epoch in one of the ballots between another and the present one."""
         members: dict[int, set[str]] = defaultdict(set)
         for store in self.stores.values():
-            for record in store.about(said.epoch, "prepare"):
-                if self._counts(record, said.previous):
+            for record in store.about(prepare.epoch, "prepare"):
+                if self._counts(record, prepare.previous):
                     body: Any = decode_body(record)
                     members[body.ballot].add(record.header.member)
-        quorum = self.quorum(said.previous)
-        return any(len(members[ballot]) >= quorum for ballot in range(after + 1, said.ballot))
+        quorum = self.quorum(prepare.previous)
+        return any(len(members[ballot]) >= quorum for ballot in range(after + 1, prepare.ballot))
 
     def _counts(self, record: SignedRecord, previous: bytes) -> bool:
         """Whether a statement is by a key that speaks for a member of the epoch before."""

@@ -84,7 +84,7 @@ async def _in_thread(thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
 def _note_errors(page: Page, errors: list[str]) -> None:
     page.set_default_timeout(DEADLINE_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
-    page.on("console", lambda said: errors.append(said.text) if said.type == "error" else None)
+    page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
 
 
 @dataclass
@@ -108,9 +108,9 @@ class Browsers:
         context, page = self.thread.submit(open_it).result()
 
         def close_it() -> None:
-            for each in context.pages:
+            for page in context.pages:
                 # What is still being answered may end as it will: nobody looks at it any more.
-                each.unroute_all(behavior="ignoreErrors")
+                page.unroute_all(behavior="ignoreErrors")
             context.close()
 
         try:

@@ -183,11 +183,11 @@ class ComityProcess:
 _asking = threading.Lock()
 
 
-def _ask(program: Path, said: bytes, handles: Sequence[int]) -> None:
+def _ask(program: Path, request: bytes, handles: Sequence[int]) -> None:
     with _asking:
         to = _started(program)
-        socket.send_fds(to, [len(said).to_bytes(4, "big")], list(handles))
-        to.sendall(said)
+        socket.send_fds(to, [len(request).to_bytes(4, "big")], list(handles))
+        to.sendall(request)
 
 
 @functools.cache

@@ -330,7 +330,7 @@ def _checks(telling: _Telling) -> None:
     first, second = (
         institute.actuate(permit_of(world, institute.intent(groups=(day,), run="count"))).id for day in days
     )
-    for run, said in (
+    for run, observations in (
         ("unchecked", ()),
         ("by-others", (north.checked(first, "row_count"), north.verified(second, "row_count"))),
         ("again", (north.verified(first), south.verified(first, "row_count", "read_by_hand"))),
@@ -339,7 +339,7 @@ def _checks(telling: _Telling) -> None:
         ("another-name", (institute.checked(second, "x/y:row_count"), board.observe(second, "passed"))),
         ("whole", (institute.verified(second, "row_count"),)),
     ):
-        institute.holdings.admit(said)
+        institute.holdings.admit(observations)
         telling.ask(institute.intent("plain/demanding", inputs=(first, second), run=run))
 
 
@@ -479,7 +479,7 @@ def _descendants(telling: _Telling) -> None:
     """Something whose input was found wrong since: said by who owns a part of it, by who owns none, and often."""
     world = telling.world
     institute, south, board = world[INSTITUTE], world[SOUTH], world[BOARD]
-    for run, said in (
+    for run, observations in (
         ("below", ()),
         ("of-a-stranger", (board.observe(telling.made, "disputed", claim=ANCESTOR_FAILED),)),
         ("below-marked", (south.observe(telling.made, "disputed", claim=ANCESTOR_FAILED),)),
@@ -491,7 +491,7 @@ def _descendants(telling: _Telling) -> None:
             ),
         ),
     ):
-        world.tell(*said)
+        world.tell(*observations)
         telling.ask(institute.intent("plain/below", inputs=(telling.made,), run=run))
     if telling.edition >= Edition.FOURTH:
         _out_of_date(telling)
@@ -510,8 +510,8 @@ def _out_of_date(telling: _Telling) -> None:
         world[each].node.write("observation", body, START, subject=(made,), outcome="disputed")
         for each in (BOARD, NORTH)
     ]
-    for number, said in enumerate((*marks, north.verified(made, OUT_OF_DATE, outcome="failed"))):
-        world.tell(said)
+    for number, observation in enumerate((*marks, north.verified(made, OUT_OF_DATE, outcome="failed"))):
+        world.tell(observation)
         telling.ask(north.intent("plain/from_listed", inputs=(made,), run=f"withdrawn-{number}"))
 
 
@@ -619,9 +619,9 @@ def _crossed(telling: _Telling) -> None:
         "higher": crossing(NORTH, "outside.example", tier=1, weight=900_000),
         "preview": crossing(NORTH, realm="preview/pr-1"),
     }
-    for run, each in crossings.items():
+    for run, variant in crossings.items():
         group = ItemClass(
-            f"{NORTH}/plain/crossed", (Item(generation=1),), ("inst", "time"), crossings=(each,)
+            f"{NORTH}/plain/crossed", (Item(generation=1),), ("inst", "time"), crossings=(variant,)
         )
         telling.ask(north.intent(groups=(group,), purpose="survival_study", run=run))
 
@@ -669,10 +669,10 @@ def _reviews(telling: _Telling) -> None:
         "merged": (("automation/ci", REVIEWED),),
     }
     groups = []
-    for name, said in stories.items():
+    for name, claims in stories.items():
         source = sha256(name.encode())
         groups.append(ItemClass(f"{NORTH}/plain/{name}", (Item(generation=1),), source=source))
-        north.holdings.admit([north.about_code(who, claim, source) for who, claim in said])
+        north.holdings.admit([north.about_code(who, claim, source) for who, claim in claims])
     telling.ask(north.intent(groups=tuple(groups), run="reviews"))
     measured = north.intent(groups=(groups[3], groups[6]), run="reviews-measured")
     context = msgspec.structs.replace(CONTEXT, sources=(groups[3].source,))
@@ -689,8 +689,8 @@ def _vouched(telling: _Telling) -> None:
     (voucher,) = border.carry(wanted)
     lowered = replace(crossed, state=replace(crossed.state, restrictions=()))
     foreign = replace(crossed.vouched, state=replace(crossed.vouched.state, data_classes=("foreign",)))
-    for run, each in (("altered", lowered), ("untranslated", replace(crossed, vouched=foreign))):
-        telling.ask(border.intent(each, run=run))
+    for run, statement in (("altered", lowered), ("untranslated", replace(crossed, vouched=foreign))):
+        telling.ask(border.intent(statement, run=run))
     made = world[NORTH].actuate(telling.ask(border.intent(crossed, run="vouched")).permit.record)
     share(world, NORTH, INSTITUTE)
     institute = world[INSTITUTE]

@@ -144,8 +144,8 @@ class Queue:
     def told(self, run_id: str) -> list[tuple[str, dict[str, Any]]]:
         """The messages in a run's log with their metadata, those that the bridge wrote."""
         found: list[tuple[str, dict[str, Any]]] = []
-        for each in self.instance.all_logs(run_id):
-            event = each.dagster_event
+        for entry in self.instance.all_logs(run_id):
+            event = entry.dagster_event
             if event is None or event.event_type_value != "ENGINE_EVENT":
                 continue
             teller, _, message = (event.message or "").partition("] ")

@@ -194,7 +194,7 @@ class Trial:
         self.pipe.send(self.home)
         await trio.lowlevel.wait_readable(self.pipe.fileno())
         house = RunningHouse(self.home, self.pipe.recv(), trio.Event(), trio.Event())
-        await house.until(lambda said: said["votes"] or said["log"]["set_back"])
+        await house.until(lambda status: status["votes"] or status["log"]["set_back"])
         return house
 
     def kill(self) -> None:
@@ -264,8 +264,8 @@ class Trial:
         # The board has no address, so the node cannot dial it.
         await house.meets(4)
         wait = Wait(PATIENCE_S)
-        for each in self.partners.values():
-            while house.ready.addresses[0] not in str(await each.ask(lambda it: it.coalition(), "reader")):
+        for node in self.partners.values():
+            while house.ready.addresses[0] not in str(await node.ask(lambda it: it.coalition(), "reader")):
                 await wait.let_run("a partner has not learned the new address")
         report = self.volume.path.with_name("report")
         audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
@@ -273,8 +273,8 @@ class Trial:
         # The report also names the partner's intents from the times when the node was down.
         assert all(each.endswith("may have been offline then.") for each in said["missing"]), said["missing"]
         assert not said["log"]["exceptions"], said["log"]
-        for each in (house, *self.partners.values()):
-            status = await each.ask(lambda client: client.status(), "reader")
+        for node in (house, *self.partners.values()):
+            status = await node.ask(lambda client: client.status(), "reader")
             assert not status["log"]["set_back"]
             assert not [member for member in status["members"] if member["misbehaviour"]["count"]]
 
@@ -291,8 +291,8 @@ def check_nothing_contradicted(homes: list[Home]) -> None:
 
 
 async def run_partner(home: Home, *, task_status: trio.TaskStatus[RunningHouse]) -> None:
-    def ready(said: Ready) -> None:
-        task_status.started(RunningHouse(home, said, stop, trio.Event()))
+    def ready(readiness: Ready) -> None:
+        task_status.started(RunningHouse(home, readiness, stop, trio.Event()))
 
     stop = trio.Event()
     await run_node(read_home_contents(home), ready=ready, clock=EarlierClock(), stop=stop)
@@ -313,8 +313,8 @@ async def try_out(place: Path, seed: int, deaths: int, pipe: Connection) -> Coun
     check_files(volume, homes[NORTH])
     async with trio.open_nursery() as nursery:
         partners = {name: await nursery.start(run_partner, homes[name]) for name in (SOUTH, INSTITUTE, BOARD)}
-        for each in partners.values():
-            await each.until(lambda said: said["votes"] and said["reachable"] == 3)
+        for partner in partners.values():
+            await partner.until(lambda status: status["votes"] and status["reachable"] == 3)
         await equip(partners[SOUTH])
         trial = Trial(volume, homes[NORTH], partners, pipe, Random(seed))
         for number in range(deaths + 1):
@@ -331,8 +331,8 @@ async def try_out(place: Path, seed: int, deaths: int, pipe: Connection) -> Coun
                     trial.kill()
                 volume.move()
                 sent = trial.check_nothing_lost()
-        for each in partners.values():
-            each.stop.set()
+        for partner in partners.values():
+            partner.stop.set()
     check_nothing_contradicted(list(homes.values()))
     return Counter(sent.values()) + Counter(interrupted=len(trial.interrupted))
 

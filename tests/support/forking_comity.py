@@ -92,24 +92,24 @@ def _tell_ended(running: dict[int, int]) -> None:
             os.close(end)
 
 
-def _become(said: Any, streams: Sequence[int]) -> None:
+def _become(request: Any, streams: Sequence[int]) -> None:
     """Take the place that a process of its own would have."""
     for number, handle in enumerate(streams):
         os.dup2(handle, number)
         os.close(handle)
-    if said["alone"]:
+    if request["alone"]:
         os.setsid()
-    os.chdir(said["folder"])
-    if said["umask"] is not None:
-        os.umask(said["umask"])
-    if said.get("network") is not None:
-        with open(said["network"], "rb") as namespace:  # noqa: PTH123
+    os.chdir(request["folder"])
+    if request["umask"] is not None:
+        os.umask(request["umask"])
+    if request.get("network") is not None:
+        with open(request["network"], "rb") as namespace:  # noqa: PTH123
             assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-    if said["user"] is not None:
+    if request["user"] is not None:
         os.setgroups([])
-        os.setgid(said["user"])
-        os.setuid(said["user"])
-    _be_told(said["environment"])
+        os.setgid(request["user"])
+        os.setuid(request["user"])
+    _be_told(request["environment"])
 
 
 def _be_told(environment: Mapping[str, str]) -> None:

@@ -165,9 +165,9 @@ class RunningHouse:
     async def meets(self, members: int) -> Any:
         """Wait until the node reaches so many members, and votes if it can. It reads their records first."""
 
-        def has_met(said: Any) -> bool:
-            cannot_vote = members < said["quorum"] or said.get("log", {}).get("set_back")
-            return said["reachable"] == members and (said["votes"] or cannot_vote)
+        def has_met(status: Any) -> bool:
+            cannot_vote = members < status["quorum"] or status.get("log", {}).get("set_back")
+            return status["reachable"] == members and (status["votes"] or cannot_vote)
 
         return await self.until(has_met)
 

@@ -38,15 +38,15 @@ def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: 
     while first & 1:
         first, second = first >> 1, second >> 1
     one = other = path[0]
-    for each in path[1:]:
+    for sibling in path[1:]:
         if not second:
             return False
         if first & 1 or first == second:
-            one, other = _parent(each, one), _parent(each, other)
+            one, other = _parent(sibling, one), _parent(sibling, other)
             while first and not first & 1:
                 first, second = first >> 1, second >> 1
         else:
-            other = _parent(other, each)
+            other = _parent(other, sibling)
         first, second = first >> 1, second >> 1
     return (one, other, second) == (old_root, new_root, 0)
 

@@ -59,9 +59,9 @@ def checked(event: Any) -> Any:
             assert _unversioned(made._schemaURL) == _unversioned(facet["_schemaURL"])
     # DataHub fails without these, and Marquez on other namespaces.
     assert "processing_engine" in event["run"]["facets"]
-    for each in (event["job"], *event["inputs"], *event["outputs"]):
-        assert re.fullmatch(r"[a-zA-Z:;=/0-9_.-]{1,1024}", each["namespace"])
-        assert all(field["type"] for field in each.get("facets", {}).get("schema", {}).get("fields", ()))
+    for entity in (event["job"], *event["inputs"], *event["outputs"]):
+        assert re.fullmatch(r"[a-zA-Z:;=/0-9_.-]{1,1024}", entity["namespace"])
+        assert all(field["type"] for field in entity.get("facets", {}).get("schema", {}).get("fields", ()))
     return event
 
 

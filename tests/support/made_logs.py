@@ -69,8 +69,10 @@ def flipped(data: bytes, at: int = 0) -> bytes:
 def wrong_proofs(proof: Sequence[bytes]) -> list[list[bytes]]:
     """The proof with one hash changed, left out, repeated or added."""
     wrong = [[*proof, bytes(32)], [bytes(32), *proof]]
-    for at, each in enumerate(proof):
-        wrong += ([*proof[:at], *other, *proof[at + 1 :]] for other in ([flipped(each)], [], [each, each]))
+    for at, digest in enumerate(proof):
+        wrong += (
+            [*proof[:at], *other, *proof[at + 1 :]] for other in ([flipped(digest)], [], [digest, digest])
+        )
     return wrong
 
 

@@ -147,8 +147,8 @@ def live(home: Path) -> None:
         made.fate, made.sent, made.answered = fate, Counter(), Counter()
         return made
 
-    def ready(said: Ready) -> None:
-        say(ready=os.getpid(), **{k: str(v) for k, v in asdict(said).items()})
+    def ready(readiness: Ready) -> None:
+        say(ready=os.getpid(), **{k: str(v) for k, v in asdict(readiness).items()})
 
     house = read_home_contents(Home(home))
     configure_log(house.config.log_level, (home / "log").open("a", encoding="utf-8"))

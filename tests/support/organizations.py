@@ -137,13 +137,21 @@ def founded_organizations(
     """A coalition of these organizations, founded by the commands, with their nodes running."""
     with short_folder() as place, contextlib.ExitStack() as stack:
         members = {member: kind(member, place / member.partition(".")[0]) for member in names}
-        for each, port in zip(members.values(), free_ports(len(names)), strict=True):
-            comity("node", "init", "--member", each.member, "--listen", f"127.0.0.1:{port}", each.home)
-            settings = each.home / "node.toml"
+        for organization, port in zip(members.values(), free_ports(len(names)), strict=True):
+            comity(
+                "node",
+                "init",
+                "--member",
+                organization.member,
+                "--listen",
+                f"127.0.0.1:{port}",
+                organization.home,
+            )
+            settings = organization.home / "node.toml"
             text = settings.read_text()
             assert "gossip = true" in text
             settings.write_text(text if gossip else text.replace("gossip = true", "gossip = false"))
-            stack.callback(each.kill)
+            stack.callback(organization.kill)
         comity("policy", "template", place / "site")
         (place / "site/policy.toml").write_text(POLICY)
         (place / "site/policy.cedar").write_text(RULES)
@@ -154,11 +162,11 @@ def founded_organizations(
             *("coalition", "new", "--name", "study", "--home", drafter.home, "--out", file, *cards),
             *("--taxonomy", place / "site/taxonomy.toml", "--policy", place / "site/policy.toml"),
         )
-        for each in others:
-            comity("coalition", "sign", file, "--home", each.home)
-        for each in members.values():
-            comity("coalition", "join", file, "--home", each.home)
-            each.start()
-        for each in members.values():
-            assert each.ready()["ready"] is True
+        for organization in others:
+            comity("coalition", "sign", file, "--home", organization.home)
+        for organization in members.values():
+            comity("coalition", "join", file, "--home", organization.home)
+            organization.start()
+        for organization in members.values():
+            assert organization.ready()["ready"] is True
         yield members

@@ -80,11 +80,11 @@ def pass_on(one: socket.socket, other: socket.socket) -> None:
     """Pass bytes on in both directions until one side ends."""
     with other, contextlib.suppress(OSError):
         while True:
-            for each in select.select([one, other], [], [], 10)[0]:
-                data = each.recv(65_536)
+            for sender in select.select([one, other], [], [], 10)[0]:
+                data = sender.recv(65_536)
                 if not data:
                     return
-                (other if each is one else one).sendall(data)
+                (other if sender is one else one).sendall(data)
 
 
 @contextmanager

@@ -75,8 +75,8 @@ class Border:
     def crossing(self, *versions: SignedRecord, asset: str = "shared/regional") -> tuple[Crossing, ToVouch]:
         """Versions that are alike, as they cross into an asset of the carrier."""
         holdings, above = self.lower[self.name].holdings, self.upper[self.name].holdings
-        for each in versions:
-            holdings.admit(certificate_records(self.lower[each.header.member].holdings, each.id))
+        for version in versions:
+            holdings.admit(certificate_records(self.lower[version.header.member].holdings, version.id))
         made = holdings.get(versions[0].id, Actuation)
         state = stated(holdings, holdings.governance(), Input(made, made.header.governance))
         ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id

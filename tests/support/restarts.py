@@ -249,7 +249,7 @@ class Town:
             asker, (intent,) = item.ask.header.member, item.ask.header.subject
             if self.time[0] - at <= REPLAY_S and asker != name and intent in self._disputed():
                 said = self.world[asker].observe(intent, "disputed")
-                self.at(name, lambda core, said=said: core.admit([said]))
+                self.at(name, lambda core, observation=said: core.admit([observation]))
                 self.replay(name, item.frame(), asker)
 
     def _disputed(self) -> set[bytes]:
@@ -433,7 +433,7 @@ class Town:
                 said = self.world[name].observe(intent, "disputed")
                 for member in sorted(self.world.members):
                     if self._random.random() < 0.5:
-                        self.at(member, lambda core, said=said: core.admit([said]))
+                        self.at(member, lambda core, observation=said: core.admit([observation]))
 
         self.later(at, look)
 
@@ -457,10 +457,10 @@ class Town:
             assert core.holdings.state.of_kind("misbehaviour") == [], (
                 "somebody was shown to contradict itself"
             )
-            for kind, found in (("permit", permits), ("refusal", refusals)):
+            for kind, rounds in (("permit", permits), ("refusal", refusals)):
                 for record in store.of_kind(kind):
                     body: Any = decode_body(record)
-                    found.add((body.intent, body.t))
+                    rounds.add((body.intent, body.t))
                     if kind == "permit":
                         check_permit(body, core.holdings)
         assert not self.onlooker.twice, self.onlooker.twice

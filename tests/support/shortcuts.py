@@ -44,7 +44,7 @@ def _pass_over_loaded_modules() -> None:
     with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
 
     def later_names() -> list[dict[str, object]]:
-        later = itertools.takewhile(lambda each: each is not last, reversed(sys.modules.copy().values()))
+        later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
         return [object.__getattribute__(m, "__dict__") for m in later if issubclass(type(m), ModuleType)]
 
     def later_files() -> frozenset[str]:

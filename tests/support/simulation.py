@@ -166,8 +166,8 @@ class Simulation:
                 match effect:
                     case SendVote(ask_id, vote):
                         liar = self.liars.get(target)
-                        for said in liar(self, organization, vote) if liar else [vote]:
-                            self._vote(target, source, ask_id, said)
+                        for answer in liar(self, organization, vote) if liar else [vote]:
+                            self._vote(target, source, ask_id, answer)
                     case Decline():
                         declined = Declined(target, effect.ask, effect.code, effect.missing)
                         self.note("declined", target, effect.code)
@@ -214,8 +214,8 @@ def check_permit(body: Permit, holdings: Holdings) -> None:
         voters[vote.member] = vote.body
     assert len(voters) >= 2 * len(epoch.members) // 3 + 1
     for claim in body.claims:
-        for said in voters.values():
-            own = said.judgements[claim.index].outcome
+        for vote_body in voters.values():
+            own = vote_body.judgements[claim.index].outcome
             assert claim.mode.rank <= own.mode.rank, "a mode above a supporter's own"
             assert extent_within(claim.extent, own.extent), "an extent beyond a supporter's own"
             assert supports(own, claim.outcome())

@@ -128,14 +128,14 @@ class Member:
         """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""
         assert answer.outcome in ("execute", "restrict"), answer
         made = {}
-        for each in answer.outputs:
-            started = self.bridge.start(StartForm(answer.intent, each.asset, each.partition, copies=True))
+        for output in answer.outputs:
+            started = self.bridge.start(StartForm(answer.intent, output.asset, output.partition, copies=True))
             digest, size = sha256(content).hex(), len(content)
             form = ActuationForm(
-                answer.intent, started.start, each.asset, digest, size, "text/csv", each.partition
+                answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
             )
-            made[each.asset.partition("/")[2]] = self.bridge.actuate(
-                replace(form, columns=each.columns, salted=each.asset in answer.salted)
+            made[output.asset.partition("/")[2]] = self.bridge.actuate(
+                replace(form, columns=output.columns, salted=output.asset in answer.salted)
             )
         return made
 
@@ -200,18 +200,18 @@ class Studies:
         return self.join(site / "c.toml", members)
 
     def join(self, file: Path, members: Sequence[Member]) -> str:
-        for each in members[1:]:
-            each.comity("coalition", "sign", file)
-        for each in members:
-            coalition = each.comity("coalition", "join", file)["coalition"]
-            if each.stop is None:
-                self.start(each)
+        for member in members[1:]:
+            member.comity("coalition", "sign", file)
+        for member in members:
+            coalition = member.comity("coalition", "join", file)["coalition"]
+            if member.stop is None:
+                self.start(member)
             automation = ("--kind", "automation", "--node-key", "--subject", "automation/dagster")
-            each.comity(
+            member.comity(
                 "credential", "issue", *automation, "--class", "data-steward", "--coalition", coalition
             )
-        for each in members:
-            self.until_all(each, coalition)
+        for member in members:
+            self.until_all(member, coalition)
         return coalition
 
     def until_all(self, member: Member, coalition: str) -> None:
@@ -226,10 +226,10 @@ class Studies:
         site = self.site(coalition, text, rules)
         file = site / "next.toml"
         members[0].comity("policy", "publish", site / "policy.toml", "--out", file, "--coalition", coalition)
-        for each in members[1:]:
-            each.comity("coalition", "sign", file)
-        for each in members:
-            each.comity("coalition", "join", file)
+        for member in members[1:]:
+            member.comity("coalition", "sign", file)
+        for member in members:
+            member.comity("coalition", "join", file)
 
     def start(self, member: Member) -> None:
         stop, ended = trio.Event(), trio.Event()
@@ -315,8 +315,8 @@ def prune(here: Studies, member: Member) -> None:
     """Remove all decisions that a node no longer needs, however young they are."""
     member.stop()
     removed = 0
-    for each in Home(member.home).coalitions():
-        with open_store(each.store) as store:
+    for coalition in Home(member.home).coalitions():
+        with open_store(coalition.store) as store:
             planned = plan(store, EarlierClock().now() + 60)
             carry_out(store, planned, lambda _: None)
             removed += planned.decisions

@@ -125,19 +125,21 @@ def _commands(name: str, command: Any) -> Iterator[tuple[str, dict[str, set[str]
     hints = typing.get_type_hints(command.callback, include_extras=True) if command.callback else {}
     parts: dict[str, set[str]] = {}
     number = 0
-    for each in command.params:
-        words = set(_words(hints[each.name])) if each.name in hints else {"flag"}
-        if each.required:
+    for parameter in command.params:
+        words = set(_words(hints[parameter.name])) if parameter.name in hints else {"flag"}
+        if parameter.required:
             words.add("required")
-        if each.param_type_name == "argument":
+        if parameter.param_type_name == "argument":
             number += 1
             parts[str(number)] = words
             continue
-        if each.is_flag:
+        if parameter.is_flag:
             words = words - {"truth"} | {"flag"}
         # One spelling is enough where an option is required.
-        parts |= {spelling: words - {"required"} for spelling in (*each.opts[1:], *each.secondary_opts)}
-        parts[each.opts[0]] = words
+        parts |= {
+            spelling: words - {"required"} for spelling in (*parameter.opts[1:], *parameter.secondary_opts)
+        }
+        parts[parameter.opts[0]] = words
     yield name, parts
     for word, below in getattr(command, "commands", {}).items():
         if not below.hidden:
@@ -156,15 +158,15 @@ def _words(hint: Any) -> Iterator[str]:
     elif kind is Literal:
         yield from (f"'{value}'" for value in arguments)
     elif kind in (typing.Union, UnionType):
-        for each in arguments:
-            yield from _words(each) if each is not type(None) else ()
+        for alternative in arguments:
+            yield from _words(alternative) if alternative is not type(None) else ()
     elif kind in (list, tuple):
         yield "many"
         yield from _words(arguments[0])
     elif isinstance(hint, EnumType):
-        each: Any
-        for each in hint:
-            yield f"'{each.value}'"
+        alternative: Any
+        for alternative in hint:
+            yield f"'{alternative.value}'"
     else:
         yield {int: "integer", float: "number", bool: "truth"}.get(hint, "text")
 
@@ -179,9 +181,9 @@ def route_surface(document: Mapping[str, Any]) -> Surface:
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
             parts = surface[f"{method.upper()} {path}"] = {"token": set(operation["tags"])}
-            for each in operation.get("parameters", ()):
-                mark = {"path": "{%s}", "query": "?%s"}[each["in"]] % each["name"]
-                parts[mark] = _kinds(each["schema"]) | ({"required"} if each["required"] else set())
+            for parameter in operation.get("parameters", ()):
+                mark = {"path": "{%s}", "query": "?%s"}[parameter["in"]] % parameter["name"]
+                parts[mark] = _kinds(parameter["schema"]) | ({"required"} if parameter["required"] else set())
             for content in operation.get("requestBody", {}).get("content", {}).values():
                 parts["body"] = _kinds(content["schema"])
                 surface |= _forms(content["schema"], schemas, "")
@@ -368,9 +370,11 @@ def _parameters(value: Any) -> dict[str, set[str]]:
     if not callable(value) or (isinstance(value, type) and issubclass(value, Exception)):
         return {}
     parts: dict[str, set[str]] = {}
-    for place, each in enumerate(inspect.signature(value).parameters.values()):
-        if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) or each.name == "self":
+    for place, parameter in enumerate(inspect.signature(value).parameters.values()):
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) or parameter.name == "self":
             continue
-        words = {"required"} if each.default is each.empty else set[str]()
-        parts[each.name] = words | (set() if each.kind is each.KEYWORD_ONLY else {f"place-{place}"})
+        words = {"required"} if parameter.default is parameter.empty else set[str]()
+        parts[parameter.name] = words | (
+            set() if parameter.kind is parameter.KEYWORD_ONLY else {f"place-{place}"}
+        )
     return parts

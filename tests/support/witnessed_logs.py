@@ -197,9 +197,9 @@ class Member:
     def see_answer(self, data: bytes) -> None:
         answer = decode_answer(data)
         assert isinstance(answer, CosignedFrame)
-        for said in (checkpoint_of(parse_note(each)) for each in answer.held):
-            is_lost = GrowingTree(self.leaves()[: said.size]).root() != said.root
-            if said.origin == self.core.log.origin and is_lost and self.warned is None:
+        for checkpoint in (checkpoint_of(parse_note(each)) for each in answer.held):
+            is_lost = GrowingTree(self.leaves()[: checkpoint.size]).root() != checkpoint.root
+            if checkpoint.origin == self.core.log.origin and is_lost and self.warned is None:
                 self.warned = self.core.clock.now()
 
     def restart(self, store: MortalStore, *, with_new_key: bool) -> None:
@@ -239,8 +239,8 @@ class Coalition:
         return self.clock.monotonic() < STORM_S
 
     async def storm(self, nursery: trio.Nursery) -> None:
-        for each in self.members:
-            nursery.start_soon(each.live)
+        for member in self.members:
+            nursery.start_soon(member.live)
         for fault in (self._restore, self._set_back):
             nursery.start_soon(fault)
         await let_pass(STORM_S)

@@ -93,32 +93,32 @@ def show_agent(
     show(said, at.as_json, lambda out: _say_agent(out, said, at.hand().config().member))
 
 
-def _say_agent(out: Console, said: AgentDetails, own: str) -> None:
-    out.print(f"{said['agent']}: {said['state']}")
-    for row in said["credentials"]:
+def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
+    out.print(f"{agent['agent']}: {agent['state']}")
+    for row in agent["credentials"]:
         by = ", under ".join(_name(each, own) for each in row["delegators"]) or row["member"]
         out.print(
             f"  {short(row['credential'])} in {row['coalition_name']}: {_state(row)}; delegated by {by}"
         )
         out.print(f"    {_terms(row)}")
-    if said["member"] != own:
+    if agent["member"] != own:
         out.print("Only its own node knows its queries.")
-    elif not said["calls"]:
+    elif not agent["calls"]:
         out.print("It has called no tool.")
     else:
-        out.print(f"Calls, the newest first. Today, {counted(said['requests_today'], 'request')} counted:")
-    for call in said["calls"]:
+        out.print(f"Calls, the newest first. Today, {counted(agent['requests_today'], 'request')} counted:")
+    for call in agent["calls"]:
         out.print(f"  {when(call['at'])} {call['tool']}: {_became(call)} ({call['request']})")
         for argument_name, value in call["arguments"].items():
             for place, line in enumerate(str(value).splitlines()):
                 out.print(f"    {'' if place else argument_name:8}| {line}")
         if call["tables"]:
             out.print(f"    opened  | {', '.join(call['tables'])}")
-    if said["next"]:
-        out.print(f"Older calls are left out. For the next page: --before {said['next']}")
-    if said["intents"]:
-        out.print(f"Its other intents. `comity intent list --person {said['agent']}` has all:")
-    for intent in said["intents"]:
+    if agent["next"]:
+        out.print(f"Older calls are left out. For the next page: --before {agent['next']}")
+    if agent["intents"]:
+        out.print(f"Its other intents. `comity intent list --person {agent['agent']}` has all:")
+    for intent in agent["intents"]:
         assets = ", ".join(each["asset"] for each in intent["assets"])
         out.print(f"  {when(intent['at'])} {assets}: {intent['standing']} ({short(intent['intent'])})")
 

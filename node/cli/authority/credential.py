@@ -250,15 +250,19 @@ def list_credentials(at: Lister) -> None:
         page_of(at, "credentials"),
         at,
         ("SUBJECT", "CLASSES", "STATE", "UNTIL", "KIND", "ACTIONS", "CREDENTIAL"),
-        lambda each: (
-            each["subject"],
-            " ".join(each["classes"]),
-            _state_of(each)
-            + (f", no class {' '.join(each['classes_unknown'])}" if each["classes_unknown"] else ""),
-            minute(each["not_after"]),
-            each["subject_kind"],
-            " ".join(each["actions"]),
-            short(each["credential"]),
+        lambda credential: (
+            credential["subject"],
+            " ".join(credential["classes"]),
+            _state_of(credential)
+            + (
+                f", no class {' '.join(credential['classes_unknown'])}"
+                if credential["classes_unknown"]
+                else ""
+            ),
+            minute(credential["not_after"]),
+            credential["subject_kind"],
+            " ".join(credential["actions"]),
+            short(credential["credential"]),
         ),
         "No credentials.",
     )
@@ -309,8 +313,8 @@ def revoke(
     record = revoked(hand, credential, reason, under=under, key=key, organization_key=at.organization_key)
     elsewhere, signed = _counterparts(hand, credential, reason, at, signs=not (out or key or at.coalition))
     done = hand.deliver(record, out, publish=out is None)
-    for each in signed:
-        hand.within(each.header.coalition).deliver(each, None)
+    for revocation in signed:
+        hand.within(revocation.header.coalition).deliver(revocation, None)
     value: dict[str, Any] = {
         "revocation": record.id.hex(),
         "revoked": record.header.subject[0].hex(),
@@ -331,9 +335,11 @@ def revoke(
         told = ", ".join(value.get("told", ())) or "nobody else"
         where = f"written to {out}" if out is not None else f"published, told {told}"
         console.print(f"  the revocation is record {record.id.hex()}, {where}")
-        for each in elsewhere:
-            state = "revoked, too" if each["revocation"] else "still in force: revoke it, too"
-            console.print(f"  its counterpart {short(each['record'])} in {each['coalition']} is {state}")
+        for counterpart in elsewhere:
+            state = "revoked, too" if counterpart["revocation"] else "still in force: revoke it, too"
+            console.print(
+                f"  its counterpart {short(counterpart['record'])} in {counterpart['coalition']} is {state}"
+            )
         if before.automation:
             left = ", ".join(short(each) for each in before.others)
             console.print(
@@ -359,12 +365,16 @@ def _counterparts(
     others = counterparts(hand, hand.record(named)) if hand.home.has_several else []
     author = hand.organization(at.organization_key, None) if others and signs else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
-    for each in others:
-        there = hand.within(each.header.coalition)
-        said = author and revocation_of(replace(author, coalition=each.header.coalition), each, reason)
+    for counterpart in others:
+        there = hand.within(counterpart.header.coalition)
+        said = author and revocation_of(
+            replace(author, coalition=counterpart.header.coalition), counterpart, reason
+        )
         signed += [said] if said else []
         revocation = said.id.hex() if said else ""
-        rows.append({"coalition": there.coalition().name, "record": each.id.hex(), "revocation": revocation})
+        rows.append(
+            {"coalition": there.coalition().name, "record": counterpart.id.hex(), "revocation": revocation}
+        )
     return rows, signed
 
 
@@ -390,13 +400,13 @@ def list_revocations(at: Lister) -> None:
         page_of(at, "revocations"),
         at,
         ("REVOKES", "REASON", "AT", "EFFECTIVE", "KIND", "RECORD"),
-        lambda each: (
-            " ".join(_named(target) for target in each["takes_back"]),
-            each["reason"],
-            minute(each["at"]),
-            _reached(each),
-            each["kind"],
-            short(each["record"]),
+        lambda revocation: (
+            " ".join(_named(target) for target in revocation["takes_back"]),
+            revocation["reason"],
+            minute(revocation["at"]),
+            _reached(revocation),
+            revocation["kind"],
+            short(revocation["record"]),
         ),
         "Nothing was revoked.",
     )

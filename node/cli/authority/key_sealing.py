@@ -83,7 +83,7 @@ def unseal(
     _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
 
 
-def _show(done: Changed, said: str, *, as_json: bool) -> None:
-    show_lines(asdict(done), as_json, said, *(f"Left as it is: {each}" for each in done.problems))
+def _show(done: Changed, headline: str, *, as_json: bool) -> None:
+    show_lines(asdict(done), as_json, headline, *(f"Left as it is: {each}" for each in done.problems))
     if done.problems:
         raise typer.Exit(NEGATIVE)

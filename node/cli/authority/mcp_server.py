@@ -92,7 +92,10 @@ def _chosen(known: Sequence[AgentCredential], purpose: object) -> list[AgentCred
         )
     counting = [each for each in known if each["state"] in ("in force", "replaced")] or [known[0]]
     fitting = sorted(
-        counting, key=lambda each: bool(purpose and each["purposes"] and purpose not in each["purposes"])
+        counting,
+        key=lambda credential: bool(
+            purpose and credential["purposes"] and purpose not in credential["purposes"]
+        ),
     )
     same = (each for each in reversed(fitting) if each["subject"] == fitting[0]["subject"])
     return sorted({each["coalition"]: each for each in same}.values(), key=fitting.index)

@@ -236,15 +236,17 @@ def _take_back(
     ]
 
     def say(console: Console) -> None:
-        for each in done:
+        for revocation in done:
             where = (
-                f"written to {out}" if out is not None else f"told {', '.join(each['told']) or 'nobody else'}"
+                f"written to {out}"
+                if out is not None
+                else f"told {', '.join(revocation['told']) or 'nobody else'}"
             )
             what = (
-                f"the approval {each['approval']}"
-                if "approval" in each
-                else f"the declined approval {each['declined']}"
+                f"the approval {revocation['approval']}"
+                if "approval" in revocation
+                else f"the declined approval {revocation['declined']}"
             )
-            console.print(f"Withdrew {what} by {each['record']}, {where}")
+            console.print(f"Withdrew {what} by {revocation['record']}, {where}")
 
     show({"intent": intent_id, "withdrawn": done}, as_json, say)

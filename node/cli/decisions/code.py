@@ -208,9 +208,13 @@ def _say(out: Console, pieces: list[Piece]) -> None:
         out.print(
             f"  authors: {', '.join(look['authors']) or 'nobody has signed'}{agent}", f"  {look['said']}"
         )
-        for each in look["statements"]:
-            state = f"does not count: {each['why']}" if each["why"] else f"until {when(each['not_after'])}"
-            out.print(f"  {short(each['record'])}: {statement_said(each)}, {state}")
+        for statement in look["statements"]:
+            state = (
+                f"does not count: {statement['why']}"
+                if statement["why"]
+                else f"until {when(statement['not_after'])}"
+            )
+            out.print(f"  {short(statement['record'])}: {statement_said(statement)}, {state}")
         if look["note"]:
             out.print(f"  Note: {look['note']}")
 
@@ -225,12 +229,12 @@ def list_code(at: Here) -> None:
         at.hand().reader().code_statements(),
         at.as_json,
         ("ASSETS", "STATEMENT", "STATE", "UNTIL", "RECORD"),
-        lambda each: (
-            each["assets"],
-            statement_said(each),
-            "in force" if each["state"] == "counts" else each["state"],
-            minute(each["not_after"]),
-            short(each["record"]),
+        lambda statement: (
+            statement["assets"],
+            statement_said(statement),
+            "in force" if statement["state"] == "counts" else statement["state"],
+            minute(statement["not_after"]),
+            short(statement["record"]),
         ),
         "Nobody has signed a statement about code.",
     )

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from comity.node.messages.catalogue import CausePage, Family
 
 
-def say_decision(out: Console, said: DecisionDetails) -> None:
+def say_decision(out: Console, decision: DecisionDetails) -> None:
     """Print a permit or refusal that was asked for by its id."""
-    out.print(f"{said['kind'].capitalize()} {said['decision']}: {said['outcome']}")
-    out.print(f"  of intent {said['intent']} by {said['requester']}")
-    if said["expires"]:
-        out.print(f"  to be started before {when(said['expires'])}")
-    say_decided(out, said, {**said, "assets": said["slots"], "open": False})
+    out.print(f"{decision['kind'].capitalize()} {decision['decision']}: {decision['outcome']}")
+    out.print(f"  of intent {decision['intent']} by {decision['requester']}")
+    if decision["expires"]:
+        out.print(f"  to be started before {when(decision['expires'])}")
+    say_decided(out, decision, {**decision, "assets": decision["slots"], "open": False})
 
 
 def say_decided(
@@ -61,7 +61,7 @@ def say_decided(
     said: dict[str, tuple[str, Term, set[str]]] = {}
     judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
     # The causes of a refusal come before those of a mere restriction.
-    for group, member in sorted(judged, key=lambda each: MODES.index(each[0]["mode"])):
+    for group, member in sorted(judged, key=lambda pair: MODES.index(pair[0]["mode"])):
         for cause in group["causes"]:
             key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
             said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
@@ -84,8 +84,8 @@ def say_decided(
 def _obligations(decided: DecisionDetails) -> list[Term]:
     found: dict[str, Term] = {}
     for output in decided["outputs"]:
-        for each in output["obligations"]:
-            found.setdefault(repr((each["code"], sorted(each["parameters"].items()))), each)
+        for obligation in output["obligations"]:
+            found.setdefault(repr((obligation["code"], sorted(obligation["parameters"].items()))), obligation)
     return list(found.values())
 
 

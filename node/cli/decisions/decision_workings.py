@@ -41,20 +41,20 @@ _SUPPORTS: Final = {
 """The reasons for a part of the weight, by code."""
 
 
-def say_workings(out: Console, said: DecisionWorkings) -> None:
+def say_workings(out: Console, decision: DecisionWorkings) -> None:
     """Print the workings of a round of votes."""
-    for vote in said["votes_missing"]:
+    for vote in decision["votes_missing"]:
         out.print(f"The decision names the vote {short(vote)}, which is not held here.")
-    for working in said["workings"]:
+    for working in decision["workings"]:
         _say_working(out, working)
 
 
-def _say_working(out: Console, said: Any) -> None:
-    names = ", ".join(vote["member"] for vote in said["votes"])
-    if not said["computed"]:
-        problem = said["problem"]
+def _say_working(out: Console, working: Any) -> None:
+    names = ", ".join(vote["member"] for vote in working["votes"])
+    if not working["computed"]:
+        problem = working["problem"]
         out.print(f"This node cannot judge again how {names} voted: {problem['message'] or problem['code']}.")
-        for gone in said["missing"]:
+        for gone in working["missing"]:
             why = (
                 "was erased here"
                 if gone["why"] == "erased"
@@ -63,26 +63,26 @@ def _say_working(out: Console, said: Any) -> None:
             out.print(f"  The record {short(gone['record'])} {why}.")
         return
     out.print(
-        f"This node judged again how {names} voted for {when(said['t'])}, under epoch {said['epoch']} and on"
-        f" {counted(said['relied'], 'record')}:"
+        f"This node judged again how {names} voted for {when(working['t'])}, under epoch {working['epoch']} and on"
+        f" {counted(working['relied'], 'record')}:"
     )
-    for vote in said["votes"]:
+    for vote in working["votes"]:
         same = "equal to the signed vote to the byte"
         other = f"DIFFERS from the signed vote in {', '.join(vote['differs'])}"
         if "engine" in vote["differs"]:
-            other += f": it was judged by engine {short(vote['engine'])}, here is {short(said['engine'])}"
+            other += f": it was judged by engine {short(vote['engine'])}, here is {short(working['engine'])}"
         out.print(f"  {vote['member']}: {same if vote['equal'] else other}")
-    _say_authority(out, said["authority"])
-    _say_evidence(out, said["evidence"])
-    for each in said["approvals"]:
-        counts = f"counts for {', '.join(each['classes'])}"
-        why = counts if each["counts"] else f"does not count: {_not_counted(each['because'])}"
-        out.print(f"  The approval {short(each['approval'])} of {each['member']} {why}.")
-    if not said["approvals"] and said["authority"]["problem"] is None:
+    _say_authority(out, working["authority"])
+    _say_evidence(out, working["evidence"])
+    for entry in working["approvals"]:
+        counts = f"counts for {', '.join(entry['classes'])}"
+        why = counts if entry["counts"] else f"does not count: {_not_counted(entry['because'])}"
+        out.print(f"  The approval {short(entry['approval'])} of {entry['member']} {why}.")
+    if not working["approvals"] and working["authority"]["problem"] is None:
         out.print("  Nobody has approved it.")
-    _say_adverse(out, said["adverse"])
-    for each in said["classes"]:
-        _say_class(out, each)
+    _say_adverse(out, working["adverse"])
+    for entry in working["classes"]:
+        _say_class(out, entry)
 
 
 def _not_counted(code: str) -> str:
@@ -97,8 +97,8 @@ def _say_problem(out: Console, problem: ReasonedTerm | None) -> None:
         out.print(f"  So it {_MODES[problem['mode']]}: {term(problem)}.")
 
 
-def _say_authority(out: Console, said: WorkingAuthority) -> None:
-    for level, link in enumerate(said["credentials"]):
+def _say_authority(out: Console, authority: WorkingAuthority) -> None:
+    for level, link in enumerate(authority["credentials"]):
         role = "asks under" if level == 0 else "has delegated to them, under"
         until = f"the credential {short(link['credential'])}, until {when(link['not_after'])}"
         out.print(
@@ -106,29 +106,31 @@ def _say_authority(out: Console, said: WorkingAuthority) -> None:
         )
         if link["struck"]:
             out.print(f"    This credential does not count: {_not_counted(link['struck'])}.")
-    ticket = said["ticket"]
+    ticket = authority["ticket"]
     if ticket is not None:
         out.print(
             f"  The launch ticket {short(ticket['ticket'])} allows the run until {when(ticket['not_after'])}."
         )
-    _say_problem(out, said["problem"])
+    _say_problem(out, authority["problem"])
 
 
-def _say_evidence(out: Console, said: WorkingEvidence) -> None:
-    for each in said["attestations"]:
+def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
+    for attestation in evidence["attestations"]:
         out.print(
-            f"  {each['member']} measured the process: Python {each['python']},"
-            f" {counted(each['distributions_count'], 'package')} ({short(each['distributions'])}) and"
-            f" {counted(each['code_files'], 'file')} of code ({short(each['code'])})."
+            f"  {attestation['member']} measured the process: Python {attestation['python']},"
+            f" {counted(attestation['distributions_count'], 'package')} ({short(attestation['distributions'])}) and"
+            f" {counted(attestation['code_files'], 'file')} of code ({short(attestation['code'])})."
         )
-    if said["attestations"]:
-        found = _RECOGNISED.get(said["executables"], f"The result for the code is {said['executables']}")
+    if evidence["attestations"]:
+        found = _RECOGNISED.get(
+            evidence["executables"], f"The result for the code is {evidence['executables']}"
+        )
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
-        out.print(f"  {found}: trust tier {said['tier']}.{age.get(said['freshness'], '')}")
-        say_lines(out, said.get("lines", ()))
+        out.print(f"  {found}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
+        say_lines(out, evidence.get("lines", ()))
     else:
-        out.print(f"  Nobody measured the process that does the work: trust tier {said['tier']}.")
-    _say_problem(out, said["problem"])
+        out.print(f"  Nobody measured the process that does the work: trust tier {evidence['tier']}.")
+    _say_problem(out, evidence["problem"])
 
 
 def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
@@ -142,95 +144,98 @@ def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
         )
 
 
-def _say_adverse(out: Console, said: WorkingAdverse) -> None:
-    for each in said["records"]:
-        what = f"{each['kind']} {each['outcome']}".rstrip().replace("_", " ")
-        about = ", ".join(short(subject) for subject in each["about"])
+def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
+    for record in adverse["records"]:
+        what = f"{record['kind']} {record['outcome']}".rstrip().replace("_", " ")
+        about = ", ".join(short(subject) for subject in record["about"])
         out.print(
-            f"  This counts against it: {what} {short(each['record'])} of {each['member']}, about {about}."
+            f"  This counts against it: {what} {short(record['record'])} of {record['member']}, about {about}."
         )
-    for struck in said["struck"]:
+    for struck in adverse["struck"]:
         out.print(
             f"    The record {short(struck['record'])} does not count: {_not_counted(struck['because'])}."
         )
-    if said["more_than_named"]:
+    if adverse["more_than_named"]:
         out.print("    More records count against it than a vote can name.")
-    if not said["records"] and not said["struck"]:
+    if not adverse["records"] and not adverse["struck"]:
         out.print("  Nothing counts against it.")
 
 
-def _say_code(out: Console, said: JudgedClass) -> None:
-    for each in said.get("statements", ()):
-        out.print(f"    Its code is {statement_said(each)} ({short(each['record'])}).")
+def _say_code(out: Console, group: JudgedClass) -> None:
+    for statement in group.get("statements", ()):
+        out.print(f"    Its code is {statement_said(statement)} ({short(statement['record'])}).")
 
 
-def _say_class(out: Console, said: JudgedClass) -> None:
-    items = "" if said["items"] == 1 else f" ({said['items']} partitions)"
-    out.print(f"  {said['asset']}{items} {_outcome(said['outcome'])}.")
-    if "without_adverse" in said:
-        out.print(f"    If nothing counted against it, it {_outcome(said['without_adverse'])}.")
-    for cause in said["outcome"]["causes"]:
+def _say_class(out: Console, group: JudgedClass) -> None:
+    items = "" if group["items"] == 1 else f" ({group['items']} partitions)"
+    out.print(f"  {group['asset']}{items} {_outcome(group['outcome'])}.")
+    if "without_adverse" in group:
+        out.print(f"    If nothing counted against it, it {_outcome(group['without_adverse'])}.")
+    for cause in group["outcome"]["causes"]:
         if not cause["rule"]:
             # Causes of rules are printed below, with their policy.
             out.print(f"    because {term(cause)}")
-    for need in said["outcome"]["needs"]:
+    for need in group["outcome"]["needs"]:
         out.print(f"    It needs {term(need)}.")
-    _say_code(out, said)
-    _say_weight(out, said["weight"], said["weight_min"])
-    if said["input_checks"]:
-        out.print(f"    Its inputs passed these checks: {', '.join(said['input_checks'])}.")
-    for each in said["policies"]:
-        whose = "" if each["of"] == "epoch" else f" of the owner {each['of']}"
-        out.print(f"    By the policy {each['name']}{whose} ({short(each['digest'])}), it {_outcome(each)}.")
-        for cause in each["causes"]:
+    _say_code(out, group)
+    _say_weight(out, group["weight"], group["weight_min"])
+    if group["input_checks"]:
+        out.print(f"    Its inputs passed these checks: {', '.join(group['input_checks'])}.")
+    for policy in group["policies"]:
+        whose = "" if policy["of"] == "epoch" else f" of the owner {policy['of']}"
+        out.print(
+            f"    By the policy {policy['name']}{whose} ({short(policy['digest'])}), it {_outcome(policy)}."
+        )
+        for cause in policy["causes"]:
             out.print(f"      because {term(cause)}")
-        for obligation in each["obligations"]:
+        for obligation in policy["obligations"]:
             out.print(f"      under the obligation: {term(obligation)}")
-    for read in said["inputs"]:
+    for read in group["inputs"]:
         _say_input(out, read)
-    for step in said["transitions"]:
+    for step in group["transitions"]:
         gives = (
             "waives its consent right"
             if step["type"] == "release"
             else f"allows trust tier {step['tier_to']}"
         )
         out.print(f"    {step['member']} {gives}, with the transition {short(step['transition'])}.")
-    if said["live"]:
+    if group["live"]:
         out.print(
-            f"    These owners consent by their vote, and a permit needs it: {', '.join(said['live'])}."
+            f"    These owners consent by their vote, and a permit needs it: {', '.join(group['live'])}."
         )
-    if said["outcome"]["mode"] == "refuse":
+    if group["outcome"]["mode"] == "refuse":
         return
-    state = said["state"]
+    state = group["state"]
     out.print(
         f"    The result belongs to {', '.join(state['owners'])}. It has trust tier {state['tier']}, the environment"
         f" {state['realm']} and {', '.join(state['data_classes']) or 'no'} as its data class."
     )
 
 
-def _say_weight(out: Console, said: JudgedWeight, least: int) -> None:
+def _say_weight(out: Console, weight: JudgedWeight, least: int) -> None:
     """Print the weight as a number from 0 to 1, and its parts."""
     parts = [
         f"{part['ppm'] / 1e6:g} because {_SUPPORTS.get(part['code'], part['code']).format(part['source'])}"
-        for part in said["terms"]
+        for part in weight["terms"]
     ]
     listed = f": {', '.join(parts)}" if parts else ""
-    out.print(f"    Its weight is {said['ppm'] / 1e6:g}, and {least / 1e6:g} is needed{listed}.")
+    out.print(f"    Its weight is {weight['ppm'] / 1e6:g}, and {least / 1e6:g} is needed{listed}.")
 
 
-def _outcome(said: JudgedOutcome) -> str:
+def _outcome(outcome: JudgedOutcome) -> str:
     """Return what may be done, with the columns that are left if the mode restricts."""
-    columns = f", with the columns {', '.join(said['columns'])}" if said["columns"] else ""
-    return _MODES[said["mode"]] + (columns if said["mode"] == "restrict" else "")
+    columns = f", with the columns {', '.join(outcome['columns'])}" if outcome["columns"] else ""
+    return _MODES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
 
 
-def _say_input(out: Console, said: Any) -> None:
-    if said["problem"] is not None:
-        out.print(f"    Its input {short(said['actuation'])} cannot be used: {term(said['problem'])}.")
+def _say_input(out: Console, version: Any) -> None:
+    if version["problem"] is not None:
+        out.print(f"    Its input {short(version['actuation'])} cannot be used: {term(version['problem'])}.")
         return
-    state = said["state"]
-    slot = slot_of(said["asset"], said["partition"])
+    state = version["state"]
+    slot = slot_of(version["asset"], version["partition"])
     out.print(
-        f"    It is made from {slot}, generation {said['generation']} ({short(said['actuation'])}). The lineage is"
+        f"    It is made from {slot}, generation {version['generation']}"
+        f" ({short(version['actuation'])}). The lineage is"
         f" verified. Owners: {', '.join(state['owners'])}; trust tier {state['tier']}."
     )

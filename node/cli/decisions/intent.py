@@ -196,14 +196,14 @@ def list_intents(at: Lister) -> None:
         page,
         at,
         ("ASSETS", "STANDING", "AT", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
-        lambda each: (
-            slots_of(each["assets"], wanted, own),
-            standing_in_list(each),
-            minute(each["at"]),
-            *([each["member"]] if partners else []),
-            each["step"],
-            each["run"][:RUN_DIGITS],
-            each["intent"][:ID_DIGITS],
+        lambda intent: (
+            slots_of(intent["assets"], wanted, own),
+            standing_in_list(intent),
+            minute(intent["at"]),
+            *([intent["member"]] if partners else []),
+            intent["step"],
+            intent["run"][:RUN_DIGITS],
+            intent["intent"][:ID_DIGITS],
         ),
         "No intents.",
     )

@@ -74,12 +74,14 @@ def _slots(row: RequestedAsset, own: str = "") -> str:
     return own_name(row["asset"], own) + (f"@{listed}" if listed else "")
 
 
-def _first_assets(rows: Iterable[RequestedAsset], wanted: str, said: Callable[[RequestedAsset], str]) -> str:
+def _first_assets(
+    rows: Iterable[RequestedAsset], wanted: str, describe: Callable[[RequestedAsset], str]
+) -> str:
     listed = sorted(rows, key=lambda row: not (wanted and pattern_matches(wanted, row["asset"])))
     # "and 1 more" would be as long as most names.
     shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
     more = len(listed) - len(shown)
-    return ", ".join(map(said, shown)) + (f" and {more} more" if more else "")
+    return ", ".join(map(describe, shown)) + (f" and {more} more" if more else "")
 
 
 def standing_in_list(row: IntentSummary) -> str:
@@ -143,15 +145,15 @@ def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) 
             out.print(f"{indent}  under the obligation: {with_counting(obligation)}")
 
 
-def say_ways(out: Console, said: PursuedIntent) -> None:
+def say_ways(out: Console, intent: PursuedIntent) -> None:
     """Print the way in which the work is done, the reason for it, and what was expected of each way."""
-    ways = said.get("ways")
+    ways = intent.get("ways")
     if not ways:
         return
-    out.print(f"  in the execution mode {said.get('way')}: {said.get('way_reason')}")
-    for each in ways:
-        why = "; ".join(term(cause) for cause in each["causes"])
-        out.print(f"    {each['way']}: {FORESEEN[each['outcome']]}" + (f": {why}" if why else ""))
+    out.print(f"  in the execution mode {intent.get('way')}: {intent.get('way_reason')}")
+    for way in ways:
+        why = "; ".join(term(cause) for cause in way["causes"])
+        out.print(f"    {way['way']}: {FORESEEN[way['outcome']]}" + (f": {why}" if why else ""))
 
 
 def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
@@ -179,43 +181,43 @@ def declared_for(asked: Any, output: PermittedPart) -> list[str]:
     return []
 
 
-def say_intent(out: Console, said: IntentDetails) -> None:
+def say_intent(out: Console, intent: IntentDetails) -> None:
     """Print one intent: who asks for what, its standing, and what is missing."""
     from comity.node.messages.sentences import STANDINGS
 
-    meaning = STANDINGS.get("stopped" if cannot_begin(said) else said["standing"], "")
+    meaning = STANDINGS.get("stopped" if cannot_begin(intent) else intent["standing"], "")
     out.print(
-        f"Intent {said['intent']} of {said['member']}: {said['standing']}"
+        f"Intent {intent['intent']} of {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
     )
-    if newer := said.get("replaced_by"):
+    if newer := intent.get("replaced_by"):
         out.print(f"  replaced: its run has asked anew, and intent {newer} counts now")
-    elif said.get("outdated"):
+    elif intent.get("outdated"):
         out.print("  outdated: an input has a newer version, which this request does not cover")
     out.print(
-        f"  asked at {when(said['at'])} by {said['requester']}, for {said['purpose']}, in {said['realm']}"
+        f"  asked at {when(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in {intent['realm']}"
     )
-    run = said["body"]["run"]
+    run = intent["body"]["run"]
     out.print(
         f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}"
         f" of {named(run['orchestrator'])}"
     )
-    say_ways(out, said)
-    _say_code(out, said["body"])
-    _say_statement(out, said)
-    for group in said["body"]["classes"]:
-        _say_class(out, group, said)
-    for member, vote in said.get("votes", {}).items():
+    say_ways(out, intent)
+    _say_code(out, intent["body"])
+    _say_statement(out, intent)
+    for group in intent["body"]["classes"]:
+        _say_class(out, group, intent)
+    for member, vote in intent.get("votes", {}).items():
         out.print(f"  {member}: {vote}")
-    for cause in said.get("causes", ()):
-        out.print(f"  {because_open(cause, is_open=said['open'])} {term(cause)}")
-    for need in said.get("needs", ()):
+    for cause in intent.get("causes", ()):
+        out.print(f"  {because_open(cause, is_open=intent['open'])} {term(cause)}")
+    for need in intent.get("needs", ()):
         out.print(f"  needs {term(need)}")
     for name in ("permit", "refusal"):
-        if said.get(name):
-            out.print(f"  {name}: {said[name]}")
-    out.print(f"  digest of what is asked: {said['digest']}")
-    if facts := said.get("facts"):
+        if intent.get(name):
+            out.print(f"  {name}: {intent[name]}")
+    out.print(f"  digest of what is asked: {intent['digest']}")
+    if facts := intent.get("facts"):
         # They come last, next to the question of `comity approve`.
         out.print("", "In short, by the records of your node:")
         say_facts(out, facts)
@@ -232,17 +234,17 @@ def _say_code(out: Console, body: Any) -> None:
     )
 
 
-def _say_statement(out: Console, said: IntentDetails) -> None:
+def _say_statement(out: Console, intent: IntentDetails) -> None:
     """Print the SQL of an agent, if it has the digest of the intent's code."""
     from comity.protocol.extracts import ORCHESTRATOR, Statement, source_of
 
-    if said["body"]["run"]["orchestrator"] != ORCHESTRATOR:
+    if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
-    given = said.get("statement")
+    given = intent.get("statement")
     if (
         given is None
         or Statement(bytes.fromhex(given["salt"]), given["text"]).digest().hex()
-        != said["body"]["code"]["digest"]
+        != intent["body"]["code"]["digest"]
     ):
         out.print("  the code is SQL that the requester's node does not give")
     else:
@@ -250,16 +252,16 @@ def _say_statement(out: Console, said: IntentDetails) -> None:
             "  the code is this SQL:",
             *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
         )
-    if any(source_of(group["asset"]) for group in said["body"]["classes"]):
+    if any(source_of(group["asset"]) for group in intent["body"]["classes"]):
         out.print(
             "  a review covers only this SQL. If nobody signs as its reviewer or author, a permit also serves the"
             " agent's further queries on these versions of the tables"
         )
 
 
-def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
+def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
     """Print one output asset with everything that is asked for it. Nothing is left out."""
-    classed = ", ".join(said["data_classes"].get(group["asset"], ())) or "no data class"
+    classed = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
     back = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
         back = "has an effect outside that cannot be undone"
@@ -270,7 +272,7 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
         before = f" after {short(item['previous'])}" if item.get("previous") else ""
         out.print(f"    {partition}generation {item['generation']}{before}")
         for actuation in item.get("inputs", ()):
-            _say_input(out, "      ", actuation, said["inputs"])
+            _say_input(out, "      ", actuation, intent["inputs"])
     columns = ", ".join(named(each) for each in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns are declared")
     for note in group.get("column_notes", ()):
@@ -281,12 +283,12 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
         ]
         out.print(f"    column {', '.join([named(note['name']), *facts])}")
     for actuation in group["inputs"]:
-        _say_input(out, "    ", actuation, said["inputs"])
-    for each in group.get("crossings", ()):
-        source, state = each.get("asset") or "data of another coalition", each["state"]
+        _say_input(out, "    ", actuation, intent["inputs"])
+    for crossing in group.get("crossings", ()):
+        source, state = crossing.get("asset") or "data of another coalition", crossing["state"]
         classes = ", ".join(state.get("data_classes", ())) or "none"
         out.print(
-            f"    from {source} ({short(each['origin'])}), by the member's own word:"
+            f"    from {source} ({short(crossing['origin'])}), by the member's own word:"
             f" owners {', '.join(state['owners'])}; classes {classes}"
         )
     if (
@@ -330,12 +332,12 @@ def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
     return "moreover restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
-def _say_whose(out: Console, each: WaitingIntent) -> None:
+def _say_whose(out: Console, intent: WaitingIntent) -> None:
     """Print what tells a waiting intent from others that would make the same."""
     # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
-    names = ("requester", "purpose", "realm", "job", *(("run", "step") if each["intent"] else ()))
+    names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     words = {"requester": "by", "purpose": "for", "realm": "in"}
-    values = dict(each)
+    values = dict(intent)
     said = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
     if said:
         out.print(f"  {', '.join(said)}")
@@ -343,10 +345,10 @@ def _say_whose(out: Console, each: WaitingIntent) -> None:
         f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
         if known["asset"]
         else f"{short(known['actuation'])}, which is not held here"
-        for known in each["inputs_differ"]
+        for known in intent["inputs_differ"]
     ]
     if read:
-        more = f"; and {each['inputs_differ_more']} more" if each["inputs_differ_more"] else ""
+        more = f"; and {intent['inputs_differ_more']} more" if intent["inputs_differ_more"] else ""
         out.print(f"  unlike others that wait, from {'; '.join(read)}{more}")
 
 
@@ -358,37 +360,37 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
     """
     if not rows:
         out.print("Nothing waits.")
-    for each in rows:
-        wanted = "review" if {need["code"] for need in each["needs"]} == {"code_review"} else "approval"
-        whose = "" if each["member"] == member else f"  of {each['member']}, for your people's {wanted}"
-        waits = f"{standing_in_list(each)} since {when(each['at'])}"
-        out.print(f"{versions_of(each['assets'])}: {waits}{whose}")
+    for intent in rows:
+        wanted = "review" if {need["code"] for need in intent["needs"]} == {"code_review"} else "approval"
+        whose = "" if intent["member"] == member else f"  of {intent['member']}, for your people's {wanted}"
+        waits = f"{standing_in_list(intent)} since {when(intent['at'])}"
+        out.print(f"{versions_of(intent['assets'])}: {waits}{whose}")
         # A step that could not be asked for yet has no intent. People find it by its run.
         what = (
-            f"intent {each['intent']}"
-            if each["intent"]
-            else f"run {named(each['run'])}, step {named(each['step'])}"
+            f"intent {intent['intent']}"
+            if intent["intent"]
+            else f"run {named(intent['run'])}, step {named(intent['step'])}"
         )
         out.print(f"  {what}")
-        _say_whose(out, each)
-        for cause in each["causes"] if each["intent"] else ():
+        _say_whose(out, intent)
+        for cause in intent["causes"] if intent["intent"] else ():
             out.print(f"  {because_open(cause)} {term(cause)}")
-            if cause["code"] == "approval_declined" and each["member"] == member:
+            if cause["code"] == "approval_declined" and intent["member"] == member:
                 out.print(
-                    f"    change what is asked for, or withdraw it: comity intent withdraw {each['intent']}"
+                    f"    change what is asked for, or withdraw it: comity intent withdraw {intent['intent']}"
                 )
-        silent = [name for name, vote in each["votes"].items() if vote == "silent"]
-        if silent and each["member"] == member:
+        silent = [name for name, vote in intent["votes"].items() if vote == "silent"]
+        if silent and intent["member"] == member:
             out.print(f"  silent: {', '.join(silent)}")
-        without = [f"{n} ({v})" for n, v in each["votes"].items() if v not in VOTES]
-        if without and each["member"] == member:
+        without = [f"{n} ({v})" for n, v in intent["votes"].items() if v not in VOTES]
+        if without and intent["member"] == member:
             out.print(f"  gave no vote: {', '.join(without)}")
-        for need in each["needs"]:
+        for need in intent["needs"]:
             # The sentence about a copy has its own verb, and the command.
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
             if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
-        if each["goes_on_by_itself"]:
+        if intent["goes_on_by_itself"]:
             out.print("  continues by itself")
 
 

@@ -112,8 +112,8 @@ def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force
 
     if out is not None:
         write_file(out, b"".join(each.encoded() for each in tickets), replace=force)
-    for each in tickets if out is None else ():
-        hand.deliver(each, None)
+    for ticket in tickets if out is None else ():
+        hand.deliver(ticket, None)
 
 
 def _is_held(hand: Hand, run: str) -> bool:

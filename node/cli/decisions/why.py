@@ -173,15 +173,15 @@ def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full:
     every = list(belongings(home).values())
     answers: dict[str, Reasons] = {}
     silent: list[str] = []
-    for each in present(every):
-        one = each.coalition or each.name
+    for belonging in present(every):
+        one = belonging.coalition or belonging.name
         try:
             answers[one] = _ask(replace(at, coalition=one), what, column)
         except NotFoundError:
             continue
         except ComityError:
             # The part of this coalition reports the error.
-            silent.append(f" The coalition {label(each, every)} gave no answer.")
+            silent.append(f" The coalition {label(belonging, every)} gave no answer.")
     said = first_line(list(answers.values())) if answers else ""
     if said:
         out.print(said + "".join(silent))
@@ -196,26 +196,26 @@ def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full:
         if _knows_nothing(found) and not all(map(_knows_nothing, answers.values())):
             out.print("This coalition has no record of it.")
         else:
-            _say_why(out, found, full=full, said=said, printed=printed)
+            _say_why(out, found, full=full, headline=said, printed=printed)
 
     run_in_each(home, say_part)
 
 
-def _knows_nothing(found: Reasons) -> bool:
-    known = (found["intents"], found["unasked"], found["refused"])
-    return found["what"] == "asset" and not (any(known) or found["actuation"] or found["observed"])
+def _knows_nothing(reasons: Reasons) -> bool:
+    known = (reasons["intents"], reasons["unasked"], reasons["refused"])
+    return reasons["what"] == "asset" and not (any(known) or reasons["actuation"] or reasons["observed"])
 
 
-def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
+def _explained(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
     from comity.node.messages.catalogue import pages
 
-    codes: set[str] = {term["code"] for each in found["unasked"] for term in each["causes"]}
-    codes |= {code for each in found["refused"] for code in each["codes"]}
-    for each in found["intents"]:
-        asked = each["intent"]
-        codes |= {term["code"] for row in each["work"] for term in row["discarded"]}
-        votes = each["decision"]["votes"] if each["decision"] is not None else []
+    codes: set[str] = {term["code"] for each in reasons["unasked"] for term in each["causes"]}
+    codes |= {code for each in reasons["refused"] for code in each["codes"]}
+    for request in reasons["intents"]:
+        asked = request["intent"]
+        codes |= {term["code"] for row in request["work"] for term in row["discarded"]}
+        votes = request["decision"]["votes"] if request["decision"] is not None else []
         codes |= {term["code"] for term in (*asked.get("causes", ()), *asked.get("needs", ()))}
         codes |= {cause["code"] for way in asked.get("ways", ()) for cause in way["causes"]}
         codes |= {vote for vote in asked.get("votes", {}).values() if vote not in VOTES}
@@ -226,36 +226,38 @@ def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
 
 
 def _say_why(
-    out: Console, found: Reasons, *, full: bool, said: str = "", printed: list[str] | None = None
+    out: Console, reasons: Reasons, *, full: bool, headline: str = "", printed: list[str] | None = None
 ) -> None:
-    """Print the answer of one coalition. Its first line is left out if it was `said` for all coalitions.
+    """Print the answer of one coalition. Its first line is left out if it is the `headline` of all coalitions.
 
     Args:
         printed: the reasons against copies that other parts have printed. They hold for all coalitions.
     """
     # One coalition alone cannot tell why a column is missing.
-    if (answer := first_line([found])) != said and not (said and found.get("column")):
+    if (answer := first_line([reasons])) != headline and not (headline and reasons.get("column")):
         out.print(answer)
-    if "undecidable" in found:
-        out.print(f"No decision is possible: {found['undecidable']}.")
-    told, is_current = found["intents"], "realm" in found
-    if found["what"] == "asset":
-        meant = intents_meant(found) if is_current else []
-        told = meant if meant and not full else [of_asset(request, found["name"]) for request in told]
-        if found.get("column") and meant and not found["observed"]:
-            _say_column(out, found, meant[-1])
-        _say_asset(out, found, full=full)
-    elif full and found["what"] == "run":
-        out.print(f"Run {named(found['name'])}: {_counted(found)} known here.")
-    elif full and found["what"] != "intent":
-        out.print(f"{found['what'].replace('_', ' ').capitalize()} {found['name']}: the intent behind it.")
-    _say_refused(out, found["refused"], [] if printed is None else printed)
-    for step in found["unasked"]:
+    if "undecidable" in reasons:
+        out.print(f"No decision is possible: {reasons['undecidable']}.")
+    told, is_current = reasons["intents"], "realm" in reasons
+    if reasons["what"] == "asset":
+        meant = intents_meant(reasons) if is_current else []
+        told = meant if meant and not full else [of_asset(request, reasons["name"]) for request in told]
+        if reasons.get("column") and meant and not reasons["observed"]:
+            _say_column(out, reasons, meant[-1])
+        _say_asset(out, reasons, full=full)
+    elif full and reasons["what"] == "run":
+        out.print(f"Run {named(reasons['name'])}: {_counted(reasons)} known here.")
+    elif full and reasons["what"] != "intent":
+        out.print(
+            f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']}: the intent behind it."
+        )
+    _say_refused(out, reasons["refused"], [] if printed is None else printed)
+    for step in reasons["unasked"]:
         _say_unasked(out, step)
     for request in told:
-        _say_told(out, request, found, full=full)
-    if found["intents_more"]:
-        out.print(f"{found['intents_more']} older intents are not shown.")
+        _say_told(out, request, reasons, full=full)
+    if reasons["intents_more"]:
+        out.print(f"{reasons['intents_more']} older intents are not shown.")
 
 
 def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[str]) -> None:
@@ -290,49 +292,54 @@ def _said_by_bridge(refusal: BridgeRefusal) -> str:
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
 
 
-def _counted(found: Reasons) -> str:
-    count = len(found["intents"]) + found["intents_more"]
+def _counted(reasons: Reasons) -> str:
+    count = len(reasons["intents"]) + reasons["intents_more"]
     return "one intent is" if count == 1 else f"{count or 'no'} intents are"
 
 
-def _say_unasked(out: Console, each: WaitingSummary) -> None:
+def _say_unasked(out: Console, step: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
     from comity.node.messages.sentences import STANDINGS
 
-    out.print(f"Step {named(each['step'])}: {each['standing']}, {STANDINGS[each['standing']]}")
-    out.print(f"  wanted: {slots_of(each['assets'])}, since {when(each['at'])}")
-    for cause in each["causes"]:
-        say_term(out, "because", cause, "", ("node", "cause"), each)
+    out.print(f"Step {named(step['step'])}: {step['standing']}, {STANDINGS[step['standing']]}")
+    out.print(f"  wanted: {slots_of(step['assets'])}, since {when(step['at'])}")
+    for cause in step["causes"]:
+        say_term(out, "because", cause, "", ("node", "cause"), step)
 
 
-def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
-    slot = slot_of(found["name"], found["partition"] or "")
-    if found["observed"]:
+def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
+    slot = slot_of(reasons["name"], reasons["partition"] or "")
+    if reasons["observed"]:
         out.print("  Its steps run as before. This report shows what the rules would do:")
-        out.print(f"    comity audit-mode report --asset {word(found['name'])}")
-    if full and found["actuation"]:
+        out.print(f"    comity audit-mode report --asset {word(reasons['name'])}")
+    if full and reasons["actuation"]:
         out.print(
-            f"{slot}: the newest committed version known here is {short(found['actuation'])}, generation"
-            f" {found['generation']}."
+            f"{slot}: the newest committed version known here is {short(reasons['actuation'])}, generation"
+            f" {reasons['generation']}."
         )
-    for mark in found["marks"]:
+    for mark in reasons["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
-    for cause in found.get("unvouched", ()):
+    for cause in reasons.get("unvouched", ()):
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
-    for cause in found.get("barred", ()) if found["wrong"] is None else ():
+    for cause in reasons.get("barred", ()) if reasons["wrong"] is None else ():
         out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
     # "It" would be the newer request, of which the first line speaks.
-    is_subject = not found.get("realm") or verdict_on_asset(found).state in (State.INVALIDATED, State.TAINTED)
-    _say_wrong(out, found["wrong"], found["actuation"] if is_subject else "")
-    if found["actuation"] or found["wrong"] is not None or found["observed"]:
+    is_subject = not reasons.get("realm") or verdict_on_asset(reasons).state in (
+        State.INVALIDATED,
+        State.TAINTED,
+    )
+    _say_wrong(out, reasons["wrong"], reasons["actuation"] if is_subject else "")
+    if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
-    if not found["governed"] and found["intents"]:
-        out.print(f"  {_classed_by_inputs(found)}")
-    elif not found["governed"] or found["intents"]:
+    if not reasons["governed"] and reasons["intents"]:
+        out.print(f"  {_classed_by_inputs(reasons)}")
+    elif not reasons["governed"] or reasons["intents"]:
         return
-    elif found["name"].startswith(f"{found['member']}/"):
+    elif reasons["name"].startswith(f"{reasons['member']}/"):
         out.print("  This dry run shows what would be decided:")
-        path = found["name"].partition("/")[2] + (f"@{found['partition']}" if found["partition"] else "")
+        path = reasons["name"].partition("/")[2] + (
+            f"@{reasons['partition']}" if reasons["partition"] else ""
+        )
         out.print(f"    comity intent explain --asset {word(path)}")
     else:
         out.print(
@@ -341,30 +348,32 @@ def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
         out.print("    comity node status")
 
 
-def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
+def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
     """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
-    decided, column = each["decision"], found["column"].casefold()
+    decided, column = request["decision"], reasons["column"].casefold()
     if decided is None or not decided["outputs"]:
         return
-    for origin in each["column_classes"]:
+    for origin in request["column_classes"]:
         source = f"the column {named(origin['column'])} of " if origin["column"] else ""
-        whence = f", from {source}{origin['asset'] or 'an input'}" if origin["asset"] != found["name"] else ""
+        whence = (
+            f", from {source}{origin['asset'] or 'an input'}" if origin["asset"] != reasons["name"] else ""
+        )
         out.print(f"  It has the class {origin['data_class']}{whence or ', which is given in this asset'}.")
-    outputs = [one for one in decided["outputs"] if one["partition"] == found["partition"]]
+    outputs = [one for one in decided["outputs"] if one["partition"] == reasons["partition"]]
     output = (outputs or decided["outputs"])[0]
-    declared = {name.casefold(): name for name in declared_for(each["intent"], output)}
+    declared = {name.casefold(): name for name in declared_for(request["intent"], output)}
     obligations = [
         obligation
         for obligation in output["obligations"]
-        if column in map(str.casefold, columns_of(obligation["parameters"], [found["column"]]))
+        if column in map(str.casefold, columns_of(obligation["parameters"], [reasons["column"]]))
     ]
     for obligation in obligations:
         out.print(f"  under the obligation: {term(obligation)}")
-    is_explained = bool(each["column_classes"] or obligations)
-    if not is_explained and (found["column_stored"] or column in declared):
+    is_explained = bool(request["column_classes"] or obligations)
+    if not is_explained and (reasons["column_stored"] or column in declared):
         out.print("  The records give it no class, such as personal.")
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
-    if each["classes_withheld"] and not causes_of_classes(causes, each["classes_withheld"]):
+    if request["classes_withheld"] and not causes_of_classes(causes, request["classes_withheld"]):
         # This cause names no class.
         _say_perhaps(out, [one for one in causes if one["code"] == "no_authority"])
     elif column in declared and declared[column] not in {
@@ -377,8 +386,8 @@ def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
 
 def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
     """Say the causes that may be about a dropped column which no cause names."""
-    for said in dict.fromkeys(map(term, causes)):
-        out.print(f"  perhaps because {said}")
+    for sentence in dict.fromkeys(map(term, causes)):
+        out.print(f"  perhaps because {sentence}")
     if not causes:
         out.print(
             "  No vote in this coalition names it. If another coalition decides on the asset, too, that one has"
@@ -386,14 +395,14 @@ def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
         )
 
 
-def _classed_by_inputs(found: Reasons) -> str:
+def _classed_by_inputs(reasons: Reasons) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
-    for asked in found["intents"]:
-        if is_offered(asked["intent"], found["name"]):
+    for asked in reasons["intents"]:
+        if is_offered(asked["intent"], reasons["name"]):
             return "No policy names it. It is judged because it is offered for pooled queries."
-        for each in asked["intent"]["inputs"].values():
-            if classes := ", ".join(each.get("data_classes", ())):
-                return f"No policy names it. It is classed {classes} because its input {each.get('asset', '')} is."
+        for version in asked["intent"]["inputs"].values():
+            if classes := ", ".join(version.get("data_classes", ())):
+                return f"No policy names it. It is classed {classes} because its input {version.get('asset', '')} is."
     return "No policy names it. It is judged because the step has an input that a policy covers."
 
 
@@ -414,56 +423,58 @@ def _say_why_wrong(out: Console, wrong: WrongVersionDetails, indent: str) -> Non
         out.print(f"{indent}  {line}")
 
 
-def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -> None:
+def _say_told(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
     from comity.node.messages.sentences import STANDINGS
 
-    asked, decided = each["intent"], each["decision"]
+    asked, decided = request["intent"], request["decision"]
     standing: str = asked["standing"]
     of_permit = standing == "permitted" and decided is not None and not cannot_begin(asked)
     words = STANDINGS.get("stopped" if cannot_begin(asked) else standing, "")
-    meaning = came_of(each, found["now"]) if of_permit else words
+    meaning = came_of(request, reasons["now"]) if of_permit else words
     if standing == "refused" and decided is not None and decided["outcome"] == "defer":
         standing, meaning = "left out", "its permit covers only other outputs; run the step again later"
     # People pass on the id of an intent that still waits.
     number = f" {short(asked['intent'])}" if full or asked["open"] else ""
     out.print(f"Intent{number} of {asked['member']}: {standing}" + (f", {meaning}" if meaning else ""))
-    wanted = slots_of(asked["assets"], found["name"] if found["what"] == "asset" else "")
+    wanted = slots_of(asked["assets"], reasons["name"] if reasons["what"] == "asset" else "")
     step = f", step {named(asked['step'])}" if asked["step"] else ""
     out.print(f"  wanted: {wanted}, for {asked['purpose']}, in {asked['realm']}")
     out.print(f"  by {asked['requester']}, in run {named(asked['run'])}{step}, {when(asked['at'])}")
     if newer := asked.get("replaced_by"):
         out.print(f"  it was replaced: its run has asked anew, and intent {short(newer)} counts now")
-    _say_code(out, each)
+    _say_code(out, request)
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
-    _say_statements(out, each.get("statements", {}))
-    for sentence in dict.fromkeys(map(vouched_sentence, each.get("vouched", ()))):
+    _say_statements(out, request.get("statements", {}))
+    for sentence in dict.fromkeys(map(vouched_sentence, request.get("vouched", ()))):
         out.print(f"  {sentence}")
     _say_approvals(out, asked["approvals"])
-    has_failed = bool(failures_of(each, found["refused"]))
+    has_failed = bool(failures_of(request, reasons["refused"]))
     # A node of an earlier release does not list them.
     written = [
-        row for row in each.get("written", ()) if found["what"] != "asset" or row["asset"] == found["name"]
+        row
+        for row in request.get("written", ())
+        if reasons["what"] != "asset" or row["asset"] == reasons["name"]
     ]
-    if decided is not None and standing in STANDINGS_OPEN and not cannot_begin(asked) and not each["work"]:
+    if decided is not None and standing in STANDINGS_OPEN and not cannot_begin(asked) and not request["work"]:
         out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
     elif decided is not None:
         say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
     _say_evidence(out, asked, full=full)
-    _say_work(out, each, found, full=full)
+    _say_work(out, request, reasons, full=full)
     for row in (row for row in written if "seen" in row):
         out.print(f"  {row['asset']}: {row.get('seen')}")
-    _say_unfinished(out, each, found, has_failed=has_failed)
+    _say_unfinished(out, request, reasons, has_failed=has_failed)
 
 
-def _say_code(out: Console, each: ReasonIntent) -> None:
+def _say_code(out: Console, request: ReasonIntent) -> None:
     """Print the code of a step, if the step was also asked for with different code."""
-    if each["codes"] == 1:
+    if request["codes"] == 1:
         return
-    code, before = each["intent"]["body"]["code"], each["code_before"]
+    code, before = request["intent"]["body"]["code"], request["code_before"]
     revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
     changed = f"; the code was changed in between, before it was {short(before)}" if before else ""
     out.print(f"  asked with the code {short(code['digest'])}{revision}{changed}")
@@ -483,39 +494,40 @@ def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]
 
 def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
     """Print who approved an intent, until when, and why an approval does not count."""
-    for each in approvals:
-        classes = f", {', '.join(each['classes'])}" if each["classes"] else ""
-        until = f", until {when(each['not_after'])}" if each["not_after"] else ""
+    for approval in approvals:
+        classes = f", {', '.join(approval['classes'])}" if approval["classes"] else ""
+        until = f", until {when(approval['not_after'])}" if approval["not_after"] else ""
         out.print(
-            f"  approved by {each['by'] or 'somebody'}{classes} of {each['member']}, {when(each['at'])}{until}"
+            f"  approved by {approval['by'] or 'somebody'}{classes} of {approval['member']},"
+            f" {when(approval['at'])}{until}"
         )
-        if each["reason"]:
-            out.print(f"    which does not count now: {each['why']} [{each['reason']}]")
-        elif each["why"]:
-            out.print(f"    which changes nothing: {each['why']}")
+        if approval["reason"]:
+            out.print(f"    which does not count now: {approval['why']} [{approval['reason']}]")
+        elif approval["why"]:
+            out.print(f"    which changes nothing: {approval['why']}")
 
 
-def came_of(each: ReasonIntent, now: int) -> str:
+def came_of(request: ReasonIntent, now: int) -> str:
     """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
     for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged and not promoted do not count as made.
-        rows = [row for row in each["work"] if row["kind"] == kind and row["state"] != "staged"]
+        rows = [row for row in request["work"] if row["kind"] == kind and row["state"] != "staged"]
         if rows:
-            part = " in part" if kind == "actuation" and _is_unfinished(each) else ""
+            part = " in part" if kind == "actuation" and _is_unfinished(request) else ""
             run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
-            last = each["work"][-1]
+            last = request["work"][-1]
             gone = "; the staged result was discarded" if last["discarded"] and not is_served(last) else ""
             if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
                 gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
             return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
-    expires = each["decision"]["expires"] if each["decision"] is not None else 0
+    expires = request["decision"]["expires"] if request["decision"] is not None else 0
     return f"but expired since {when(expires)}" if now >= expires else f"may start until {when(expires)}"
 
 
-def _is_unfinished(each: ReasonIntent) -> bool:
+def _is_unfinished(request: ReasonIntent) -> bool:
     """Whether work on an output began, and no result is recorded."""
     # The last partition of a start has its result last.
-    newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in each["work"]}
+    newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in request["work"]}
     return "start" in newest_kinds.values()
 
 
@@ -547,38 +559,42 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
     if is_lacking and not asked["evidence"]:
         out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
-    for each in (each for each in asked["evidence"] if "lines" in each):
-        shows_all = is_lacking or each["type"] != "software"
+    for evidence in (each for each in asked["evidence"] if "lines" in each):
+        shows_all = is_lacking or evidence["type"] != "software"
         if not shows_all and not full:
             continue
         out.print(
-            f"  evidence: {each['type']}, tier {each['tier']}{', fresh' * (each['freshness'] == 'fresh')}"
+            f"  evidence: {evidence['type']}, tier {evidence['tier']}{', fresh' * (evidence['freshness'] == 'fresh')}"
         )
-        say_lines(out, [line for line in each["lines"] if shows_all or line["check"] == "image"])
+        say_lines(out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"])
 
 
 def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
     """Print what helps a measured context to a higher tier, by the line that decides."""
-    for each in asked["evidence"]:
-        deciding = next((line["check"] for line in each.get("lines", ()) if line["deciding"]), "")
-        if deciding == "code" and "code_recognised" in each:
-            out.print(f"      {_UNRECOGNISED[each['code_recognised'], each['distributions_recognised']]}")
-        if not each.get("publishers"):
+    for evidence in asked["evidence"]:
+        deciding = next((line["check"] for line in evidence.get("lines", ()) if line["deciding"]), "")
+        if deciding == "code" and "code_recognised" in evidence:
+            out.print(
+                f"      {_UNRECOGNISED[evidence['code_recognised'], evidence['distributions_recognised']]}"
+            )
+        if not evidence.get("publishers"):
             out.print("      Tiers 2 and 3 need a publisher: comity coalition upgrade --publisher MEMBER")
-        elif each["type"] == "software" and each["tier"]:
+        elif evidence["type"] == "software" and evidence["tier"]:
             out.print("      Tiers 2 and 3 need a device: set COMITY_ATTESTER, as docs/attestation.md says.")
         elif deciding in ("code", "lock", "platform"):
-            out.print(f"      {' or '.join(each['publishers'])} can recognise it, at its own node:")
+            out.print(f"      {' or '.join(evidence['publishers'])} can recognise it, at its own node:")
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
-def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -> None:
+def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
     """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
-    for row in each["work"]:
+    for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
-        newest = ", the newest" if row["record"] == found["actuation"] else ""
-        is_told = found["wrong"] == row["wrong"] and (row["record"] == found["actuation"] or not row["marks"])
+        newest = ", the newest" if row["record"] == reasons["actuation"] else ""
+        is_told = reasons["wrong"] == row["wrong"] and (
+            row["record"] == reasons["actuation"] or not row["marks"]
+        )
         if not full and not row["discarded"] and (is_told or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
@@ -589,30 +605,30 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
             state, record = version_state(str(row["state"])), f", {short(row['record'])}" if full else ""
             out.print(f"  {state}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
             for cause in row["discarded"]:
-                say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, each["intent"])
+                say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, request["intent"])
             # The marks of the version that the answer begins with are printed there.
-            for mark in row["marks"] if row["record"] != found["actuation"] else ():
+            for mark in row["marks"] if row["record"] != reasons["actuation"] else ():
                 out.print(f"    tainted: {mark['message']}")
-            if row["wrong"] is not None and found["wrong"] != row["wrong"]:
+            if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
                 _say_why_wrong(out, row["wrong"], "    ")
 
 
-def _say_unfinished(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:
+def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, has_failed: bool) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
-    if _is_unfinished(each) and not cannot_begin(each["intent"]):
+    if _is_unfinished(request) and not cannot_begin(request["intent"]):
         out.print(
             "  no result is recorded: the step failed, for the reason above"
             if has_failed
             else "  no result is recorded yet; if the run has ended, correct the error in its log, and run the"
             " step again"
         )
-    decided = each["decision"]
-    if decided is None or decided["kind"] != "permit" or each["work"] or cannot_begin(each["intent"]):
+    decided = request["decision"]
+    if decided is None or decided["kind"] != "permit" or request["work"] or cannot_begin(request["intent"]):
         return
-    if each["intent"]["standing"] in STANDINGS_OPEN:
+    if request["intent"]["standing"] in STANDINGS_OPEN:
         return
-    over = found["now"] >= decided["expires"]
+    over = reasons["now"] >= decided["expires"]
     out.print(
         "  no start under this permit is known here"
         + (

@@ -103,7 +103,7 @@ def _of_steps(answers: Sequence[Reasons]) -> str:
     verdicts = [
         verdict for verdict in verdicts if verdict.state not in (State.SERVED, State.OFFERED)
     ] or verdicts
-    worst = min(verdicts, key=lambda each: (each.state, not each.effects))
+    worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
     if len(verdicts) == 1 or any(each["intents_more"] for each in answers):
         return f"{run}: {_of_asset(worst)}" if run else _of_asset(worst)
     written = sum(each.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED) for each in verdicts)
@@ -139,8 +139,8 @@ def _of_asset(verdict: Verdict) -> str:
 def _limits(effects: Iterable[Effect]) -> str:
     """Say how a permit restricts a table, as the end of a sentence."""
     names: dict[str, list[str]] = {}
-    for each in _strictest(effects):
-        names.setdefault(each.fate, []).append(named(each.column))
+    for effect in _strictest(effects):
+        names.setdefault(effect.fate, []).append(named(effect.column))
     parts: list[str] = []
     for fate, columns in names.items():
         listed = f"the column{'s' * (len(columns) > 1)} {first_of(columns)}"
@@ -154,10 +154,10 @@ def _strictest(effects: Iterable[Effect]) -> list[Effect]:
     """Keep the strictest effect on each column, and each effect on rows once."""
     order = list(_FATES)
     found: dict[str, Effect] = {}
-    for each in sorted(
-        effects, key=lambda each: order.index(each.fate) if each.fate in order else len(order)
+    for effect in sorted(
+        effects, key=lambda effect: order.index(effect.fate) if effect.fate in order else len(order)
     ):
-        found.setdefault(each.column.casefold() or each.fate, each)
+        found.setdefault(effect.column.casefold() or effect.fate, effect)
     return list(found.values())
 
 
@@ -212,11 +212,11 @@ def _of_column(verdict: Verdict, column: str) -> str:
     )
 
 
-def _because(said: str, reasons: Iterable[str]) -> str:
+def _because(opening: str, reasons: Iterable[str]) -> str:
     """End a sentence with its first reasons."""
     every = list(dict.fromkeys(reasons))
     if len(every) > 1:
         clauses = [_FULL_STOP.sub("", reason) for reason in every[:REASONS_MAX]]
-        return f"{said}: {'; '.join(clauses)}." + " There are more reasons." * (len(every) > REASONS_MAX)
-    text = f"{said}: {every[0]}" if any(every) else said
+        return f"{opening}: {'; '.join(clauses)}." + " There are more reasons." * (len(every) > REASONS_MAX)
+    text = f"{opening}: {every[0]}" if any(every) else opening
     return text if text.endswith((".", "]")) else f"{text}."

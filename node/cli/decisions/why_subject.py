@@ -72,8 +72,8 @@ def _say(out: Console, report: SubjectReport) -> None:
             " comity/subject names a column."
         )
         return
-    for each in report["decisions"]:
-        _say_decision(out, each)
+    for decision in report["decisions"]:
+        _say_decision(out, decision)
     for left in report["unchecked"]:
         out.print(f"Not searched: {_version(left)} of {when(left['at'])}: {_PROBLEMS[left['problem']]}.")
     searched = counted(report["searched"], "version")
@@ -88,8 +88,8 @@ def _say_decision(out: Console, made: SubjectDecision) -> None:
     out.print(f"  purpose   {made['purpose']}")
     out.print(f"  asked by  {made['requester'] or 'not known: the intent was pruned'}")
     out.print(f"  code      {short(made['code']) or 'not known: the intent was pruned'}")
-    for each in made["inputs"][:INPUTS_SHOWN_MAX]:
-        out.print(f"  from      {_version(each)}")
+    for version in made["inputs"][:INPUTS_SHOWN_MAX]:
+        out.print(f"  from      {_version(version)}")
     if (more := len(made["inputs"]) - INPUTS_SHOWN_MAX) > 0:
         out.print(f"  from      {more} more, which --json lists")
     out.print(f"  permit    {short(made['permit'])}")

@@ -112,10 +112,10 @@ class Verdict:
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
     every = list(verdicts)
-    newest = max(every, key=lambda each: (each.at, each.generation, -each.state))
+    newest = max(every, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
     # One run can ask twice, and only some coalitions may have decided on its second request.
     same = [one for one in every if one.run == newest.run and not 0 < one.generation < newest.generation]
-    worst = min(same, key=lambda each: each.state)
+    worst = min(same, key=lambda verdict: verdict.state)
     return replace(
         worst,
         reasons=tuple(said for each in same if each.state is worst.state for said in each.reasons),
@@ -124,56 +124,56 @@ def joined(verdicts: Iterable[Verdict]) -> Verdict:
     )
 
 
-def verdicts_of(found: Reasons) -> Iterator[Verdict]:
+def verdicts_of(explanation: Reasons) -> Iterator[Verdict]:
     """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
     newest: dict[tuple[str, str], Verdict] = {}
-    for each in sorted(found["intents"], key=_recency):
-        for asset in dict.fromkeys(row["asset"] for row in each["intent"]["assets"]):
-            verdict = _verdict(found, of_asset(each, asset), asset)
+    for request in sorted(explanation["intents"], key=_recency):
+        for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
+            verdict = _verdict(explanation, of_asset(request, asset), asset)
             before = newest.get((asset, verdict.step), verdict)
             # A second intent also names the outputs that were staged under the first.
             is_done = (before.state, before.generation) == (State.WRITTEN, verdict.generation)
             newest[asset, verdict.step] = before if is_done else verdict
     yield from newest.values()
-    for step in found["unasked"]:
+    for step in explanation["unasked"]:
         reasons = tuple(map(_reason, step["causes"]))
         for asset in (row["asset"] for row in step["assets"]):
             yield Verdict(asset, asset, State.UNASKED, step["at"], step["run"], step["step"], reasons)
 
 
-def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
+def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
     """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
     from comity.protocol.pooling.records import is_answer
 
-    asset, wrong = found["name"], found["wrong"]
-    label = slot_of(asset, found["partition"] or "")
-    if found["observed"]:
-        return Verdict(asset, label, State.AUDITED, found["now"])
-    told = intents_meant(found)
-    behind = [each for each in told if any(v["actuation"] == found["actuation"] for v in each["written"])]
+    asset, wrong = reasons["name"], reasons["wrong"]
+    label = slot_of(asset, reasons["partition"] or "")
+    if reasons["observed"]:
+        return Verdict(asset, label, State.AUDITED, reasons["now"])
+    told = intents_meant(reasons)
+    behind = [each for each in told if any(v["actuation"] == reasons["actuation"] for v in each["written"])]
     if of_version and behind:
-        return _verdict(found, behind[0], asset)
+        return _verdict(reasons, behind[0], asset)
     if told:
-        verdict = _verdict(found, told[0], asset)
-    elif found["actuation"]:
+        verdict = _verdict(reasons, told[0], asset)
+    elif reasons["actuation"]:
         # Its intent was pruned, or is not held here.
         verdict = Verdict(asset, label, State.INVALIDATED if wrong else State.RECORDED)
     else:
-        verdict = Verdict(asset, label, State.UNKNOWN if found["governed"] else State.UNGOVERNED)
-    failures = [each for each in found["refused"] if not is_of_copy(each)]
+        verdict = Verdict(asset, label, State.UNKNOWN if reasons["governed"] else State.UNGOVERNED)
+    failures = [each for each in reasons["refused"] if not is_of_copy(each)]
     if failures and (failures[0]["run"] != verdict.run or verdict.state > State.WITHDRAWN):
         said = failures[0]
         verdict = Verdict(asset, label, State.STOPPED, said["at"], said["run"], reasons=(_message(said),))
     notes = list(verdict.notes)
-    notes += _notes_on_version(found, verdict.state)
-    if is_outdated(found):
+    notes += _notes_on_version(reasons, verdict.state)
+    if is_outdated(reasons):
         notes.append(OUTDATED)
-    if found.get("unvouched"):
+    if reasons.get("unvouched"):
         notes.append("It has no voucher in force.")
-    if found["actuation"] and not found["governed"] and not any(map(_has_sources, told)):
+    if reasons["actuation"] and not reasons["governed"] and not any(map(_has_sources, told)):
         notes.append("No policy covers it now, so newer writes leave no record.")
-    if len(failures) < len(found["refused"]):
-        has_copy = all(refusal.get("has_copy") for refusal in found["refused"] if refusal not in failures)
+    if len(failures) < len(reasons["refused"]):
+        has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
         uncopied = "The answer has not left." if is_answer(asset) else "A copy for partners was withheld."
         notes.append("Partners get no further copy or key." if has_copy else uncopied)
     return replace(verdict, notes=tuple(notes))
@@ -196,27 +196,29 @@ def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
     return ["An earlier version is the newest on record."]
 
 
-def _has_sources(each: ReasonIntent) -> bool:
+def _has_sources(request: ReasonIntent) -> bool:
     """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
-    groups = each["intent"]["body"]["classes"]
-    return bool(each["intent"]["inputs"]) or any(one.get("crossings") or one.get("parents") for one in groups)
+    groups = request["intent"]["body"]["classes"]
+    return bool(request["intent"]["inputs"]) or any(
+        one.get("crossings") or one.get("parents") for one in groups
+    )
 
 
-def intents_meant(found: Reasons) -> list[ReasonIntent]:
+def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
     """Return the intents that explain an asset: the newest request that came after its versions, then theirs."""
-    asset, wrong = found["name"], found["wrong"]
-    every = [of_asset(each, asset) for each in found["intents"]]
+    asset, wrong = reasons["name"], reasons["wrong"]
+    every = [of_asset(each, asset) for each in reasons["intents"]]
     behind = [
         each
-        for version in (wrong["actuation"] if wrong else "", found["actuation"])
+        for version in (wrong["actuation"] if wrong else "", reasons["actuation"])
         for each in every
         if any(row["actuation"] == version for row in each["written"])
     ]
-    last = max(found["generation"], wrong["generation"] if wrong else 0)
+    last = max(reasons["generation"], wrong["generation"] if wrong else 0)
     since = max((each["intent"]["at"] for each in behind), default=0)
 
     def is_later(asked: IntentDetails) -> bool:
-        if asked["realm"] != found["realm"] and last:
+        if asked["realm"] != reasons["realm"] and last:
             return False
         # Times have whole seconds. Within one, the generation tells the order.
         wanted = (n for row in asked["assets"] if row["asset"] == asset for n in row["generations"])
@@ -234,12 +236,12 @@ def _recency(request: ReasonIntent) -> tuple[int, ...]:
     return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
 
 
-def of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
+def of_asset(request: ReasonIntent, asset: str) -> ReasonIntent:
     """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
-    asked, decided = each["intent"], each["decision"]
+    asked, decided = request["intent"], request["decision"]
     places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
     if decided is None or not places:
-        return each
+        return request
     outputs = [output for output in decided["outputs"] if output["asset"] == asset]
     modes: list[ModeForm] = [output["mode"] for output in outputs]
     part = decided.copy()
@@ -250,15 +252,15 @@ def of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
     part["kind"] = decided["kind"] if outputs else "refusal"
     part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]
     return {
-        **each,
+        **request,
         "intent": asked if outputs else {**asked, "standing": "refused"},
         "decision": part,
-        "work": [row for row in each["work"] if row["asset"] == asset],
+        "work": [row for row in request["work"] if row["asset"] == asset],
     }
 
 
-def is_of_copy(said: BridgeRefusal) -> bool:
-    return any(code.startswith("copy_") for code in said["codes"])
+def is_of_copy(refusal: BridgeRefusal) -> bool:
+    return any(code.startswith("copy_") for code in refusal["codes"])
 
 
 def is_offered(asked: IntentDetails, asset: str) -> bool:
@@ -276,14 +278,16 @@ def is_served(row: WorkRecord) -> bool:
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
 
-def failures_of(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
+def failures_of(request: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
     """Return why the newest work for an intent failed, if that is known."""
-    if each["work"] and each["work"][-1]["discarded"] and not is_served(each["work"][-1]):
-        return [f"its result was discarded, because of {term(one)}" for one in each["work"][-1]["discarded"]]
-    runs = {each["intent"]["run"], *(row["run"] for row in each["work"])}
-    last = max((row["at"] for row in each["work"]), default=each["intent"]["at"])
+    if request["work"] and request["work"][-1]["discarded"] and not is_served(request["work"][-1]):
+        return [
+            f"its result was discarded, because of {term(one)}" for one in request["work"][-1]["discarded"]
+        ]
+    runs = {request["intent"]["run"], *(row["run"] for row in request["work"])}
+    last = max((row["at"] for row in request["work"]), default=request["intent"]["at"])
     # The step of a graph has the graph's name before its own.
-    step = f"{each['intent']['step']}."
+    step = f"{request['intent']['step']}."
     return [
         _message(said)
         for said in refused
@@ -294,21 +298,26 @@ def failures_of(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[st
     ]
 
 
-def _message(said: BridgeRefusal) -> str:
-    return said["message"].partition("\n")[0].removeprefix("Comity: ")
+def _message(refusal: BridgeRefusal) -> str:
+    return refusal["message"].partition("\n")[0].removeprefix("Comity: ")
 
 
-def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
+def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict:
     """Return the state of one asset of an intent that is narrowed to this asset."""
-    asked, decided = each["intent"], each["decision"]
-    version = next((row for row in each["written"] if row["asset"] == asset), None)
+    asked, decided = request["intent"], request["decision"]
+    version = next((row for row in request["written"] if row["asset"] == asset), None)
     verdict = Verdict(
-        asset, _label(found, asked, asset, version), State.REFUSED, asked["at"], asked["run"], asked["step"]
+        asset,
+        _label(explanation, asked, asset, version),
+        State.REFUSED,
+        asked["at"],
+        asked["run"],
+        asked["step"],
     )
     wanted = (
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
-    copies = (copy for copy in each.get("column_copies", ()) if copy["asset"] == asset)
+    copies = (copy for copy in request.get("column_copies", ()) if copy["asset"] == asset)
     sentences = tuple(
         (name, f"{copy['message']}.") for copy in copies for name in (copy["column"], copy["source"])
     )
@@ -326,11 +335,11 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         reviews = (one for group in groups for one in group["needs"] if one["code"] == "code_review")
         reasons = [*dict.fromkeys(f"it needs {_reason(one)}" for one in reviews if is_waiting), *reasons]
         return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
-    partition = version["partition"] if version else found["partition"]
+    partition = version["partition"] if version else explanation["partition"]
     output = next((one for one in decided["outputs"] if one["partition"] == partition), decided["outputs"][0])
-    effects = tuple(_effects(each, output, version, found["column"]))
+    effects = tuple(_effects(request, output, version, explanation["column"]))
     if not effects and decided["outcome"] == "restrict":
-        effects = (Effect("with restrictions", "", _reasons(_causes(each))),)
+        effects = (Effect("with restrictions", "", _reasons(_causes(request))),)
     verdict = replace(
         verdict,
         effects=effects,
@@ -341,15 +350,17 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
     )
     if version is not None:
         return _written(verdict, version)
-    if any(map(is_served, each["work"])):
+    if any(map(is_served, request["work"])):
         return replace(verdict, state=State.SERVED)
-    if failures := failures_of(each, found["refused"]):
+    if failures := failures_of(request, explanation["refused"]):
         return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
     if is_offered(asked, asset) and not cannot_begin(asked):
         return replace(verdict, state=State.OFFERED)
-    if cannot_begin(asked) or each["work"]:
+    if cannot_begin(asked) or request["work"]:
         return replace(verdict, state=State.BARRED if cannot_begin(asked) else State.BEGUN)
-    return replace(verdict, state=State.LAPSED if found["now"] >= decided["expires"] else State.PERMITTED)
+    return replace(
+        verdict, state=State.LAPSED if explanation["now"] >= decided["expires"] else State.PERMITTED
+    )
 
 
 def _written(verdict: Verdict, version: WrittenVersion) -> Verdict:
@@ -366,41 +377,41 @@ def _written(verdict: Verdict, version: WrittenVersion) -> Verdict:
     )
 
 
-def _label(found: Reasons, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
+def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
     """Name an asset with its partition, and with the environment unless that is the usual one."""
     rows = [row for row in asked["assets"] if row["asset"] == asset]
     count = sum(row["items"] for row in rows)
     only = rows[0]["partitions"][0] if count == 1 and rows[0]["partitions"] else ""
-    label = slot_of(asset, version["partition"] if version else found["partition"] or only)
-    beside = [] if asked["realm"] == found["realm"] else [f"in the environment {asked['realm']}"]
-    if count > 1 and found["what"] != "asset":
+    label = slot_of(asset, version["partition"] if version else reasons["partition"] or only)
+    beside = [] if asked["realm"] == reasons["realm"] else [f"in the environment {asked['realm']}"]
+    if count > 1 and reasons["what"] != "asset":
         done = f"the last of {version['partitions']} written, of " if version else ""
         beside.append(f"{done}{count} requested partitions")
     return f"{label} ({', '.join(beside)})" if beside else label
 
 
-def _causes(each: ReasonIntent) -> list[VoteCause]:
-    votes = each["decision"]["votes"] if each["decision"] else []
+def _causes(request: ReasonIntent) -> list[VoteCause]:
+    votes = request["decision"]["votes"] if request["decision"] else []
     return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
 
 
 def _effects(
-    each: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
+    request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[Effect]:
     """Yield what a permit does to an output. `column` is the column that was asked about."""
-    causes = _causes(each)
-    declared, kept = declared_for(each["intent"], output), frozenset(output["columns"])
+    causes = _causes(request)
+    declared, kept = declared_for(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in kept]
     dropped = version.get("columns_not_allowed", version["columns_withheld"]) if version else dropped
-    if each["classes_withheld"]:
-        yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, each["classes_withheld"])))
+    if request["classes_withheld"]:
+        yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
     # If an output declares no columns, the causes name the classes whose columns are dropped.
     followed = causes if not declared and not output["all_columns"] else []
     classes = sorted({name for one in followed for name in listed_in(one, "column_classes") if name})
     for name in dropped:
         if declared:
             yield Effect(DROPPED, name, _reasons(one for one in causes if name in listed_in(one, "columns")))
-        elif not each["classes_withheld"]:
+        elif not request["classes_withheld"]:
             yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
     for name in classes if not dropped else ():
         yield Effect(f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name])))
@@ -408,7 +419,7 @@ def _effects(
     has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
-            yield Effect("with a row filter", "", _reasons(_obliging(each, causes, obligation, "")))
+            yield Effect("with a row filter", "", _reasons(_obliging(request, causes, obligation, "")))
         if obligation["code"] not in _REPLACED:
             continue
         names = columns_of(obligation["parameters"], stored or [column] * bool(column))
@@ -418,27 +429,30 @@ def _effects(
                 if stored
                 else f"with the class {wanted} {_REPLACED[obligation['code']]}"
             )
-            yield Effect(how, "", _reasons(_obliging(each, causes, obligation, "")))
+            yield Effect(how, "", _reasons(_obliging(request, causes, obligation, "")))
         for name in names:
-            reasons = _reasons(_obliging(each, causes, obligation, name))
+            reasons = _reasons(_obliging(request, causes, obligation, name))
             if not has or name.casefold() in has:
                 yield Effect(_REPLACED[obligation["code"]], name, reasons)
-            elif name not in (*dropped, *(copy["source"] for copy in each.get("column_copies", ()))):
+            elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
                 yield Effect(f"without a column {named(name)} to mask", "", reasons)
 
 
 def _obliging(
-    each: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str
+    request: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str
 ) -> list[VoteCause]:
     """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
-    asking = [one for one in each["rule_obligations"] if one["code"] == obligation["code"]]
+    asking = [one for one in request["rule_obligations"] if one["code"] == obligation["code"]]
     if wanted := obligation["parameters"].get("class"):
         asking = [one for one in asking if one["parameters"].get("class") == wanted]
-    names = {column, *(copy["source"] for copy in each.get("column_copies", ()) if copy["column"] == column)}
+    names = {
+        column,
+        *(copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column),
+    }
     naming = [one for one in asking if names.intersection(columns_of(one["parameters"]))]
     by_class = [one for one in asking if "class" in one["parameters"]]
-    if len(by_class) > 1 and each["column_classes"]:
-        classes = {one["data_class"] for one in each["column_classes"]}
+    if len(by_class) > 1 and request["column_classes"]:
+        classes = {one["data_class"] for one in request["column_classes"]}
         by_class = [one for one in by_class if one["parameters"]["class"] in classes]
     rules = {one["rule"] for one in ((naming or by_class) if column else asking)}
     return [one for one in causes if one["rule"] in rules]
@@ -457,9 +471,9 @@ def _reasons(causes: Iterable[VoteCause]) -> tuple[str, ...]:
     return tuple(map(_reason, causes))
 
 
-def _reason(said: Term) -> str:
+def _reason(cause: Term) -> str:
     """Return a cause or a need with its rule, and without its parameters."""
     message = (
-        _FOLLOWED.sub("", said["message"]) if "column_classes" in said["parameters"] else said["message"]
+        _FOLLOWED.sub("", cause["message"]) if "column_classes" in cause["parameters"] else cause["message"]
     )
-    return term({**said, "message": message, "parameters": {} if said["rule"] else said["parameters"]})
+    return term({**cause, "message": message, "parameters": {} if cause["rule"] else cause["parameters"]})

@@ -494,7 +494,7 @@ def list_coalitions(at: Here) -> None:
             "file": str(each.home.coalition),
             "roots": str(each.home.roots),
         }
-        for each in sorted(memberships(hand.home), key=lambda each: each.belonging.name)
+        for each in sorted(memberships(hand.home), key=lambda membership: membership.belonging.name)
     ]
     listed = {row["coalition"] for row in rows}
     rows += [

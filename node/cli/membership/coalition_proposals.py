@@ -112,10 +112,10 @@ def _without_draft(hand: Hand, given: CoalitionFile, file: Path) -> str:
 
 def _proposed_until(hand: Hand, draft: bytes) -> int:
     """The time until which a draft is proposed already; 0 if it is not, or not any more."""
-    for each in hand.reader().proposals():
-        if each["draft"] == draft.hex() and each["state"] != "ended":
+    for proposal in hand.reader().proposals():
+        if proposal["draft"] == draft.hex() and proposal["state"] != "ended":
             # A draft that nobody has proposed is open for the longest time.
-            return each["until"] if each["until"] < each["drafted"] + SIGNING_S_MAX else 0
+            return proposal["until"] if proposal["until"] < proposal["drafted"] + SIGNING_S_MAX else 0
     return 0
 
 
@@ -145,12 +145,15 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     known: list[EpochProposal] = []
     with suppress(NodeError, ConfigError):
         known = hand.reader().proposals()
-    for each in known:
-        if each["draft"] != file.draft.id.hex() or each["state"] != "withdrawn":
+    for proposal in known:
+        if proposal["draft"] != file.draft.id.hex() or proposal["state"] != "withdrawn":
             continue
         if deed == "sign" and not is_by_ballot(file.draft):
             # Those who have signed it can sign no other draft, so the others must be able to finish it.
-            warn([f"{each['member']} has withdrawn this draft. It still counts if all sign it"], strict=False)
+            warn(
+                [f"{proposal['member']} has withdrawn this draft. It still counts if all sign it"],
+                strict=False,
+            )
         else:
             raise ConfigError(f"there is nothing to {deed}: the proposal was withdrawn. {again}")
 
@@ -260,44 +263,52 @@ _STATES: Final = {
 }
 
 
-def say_proposals(out: Console, hand: Hand, found: Sequence[EpochProposal]) -> None:
-    for each in found:
-        _say(out, hand, each)
+def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) -> None:
+    for proposal in proposals:
+        _say(out, hand, proposal)
 
 
-def _say(out: Console, hand: Hand, said: Any) -> None:
+def _say(out: Console, hand: Hand, proposal: Any) -> None:
     """Print one proposal, with the next command."""
     from comity.node.maintenance.kept_proposals import proposal_file
 
-    why = f" ({said['reason']})" if said["reason"] else ""
-    out.print(f"Epoch {said['epoch']}, proposed by {said['member']}{why}, {_STATES[said['state']]}.")
-    for change in said["changes"]:
+    why = f" ({proposal['reason']})" if proposal["reason"] else ""
+    out.print(
+        f"Epoch {proposal['epoch']}, proposed by {proposal['member']}{why}, {_STATES[proposal['state']]}."
+    )
+    for change in proposal["changes"]:
         out.print(f"  {change['message']}")
-    declined = {member: f"declined{f': {code}' if code else ''}" for member, code in said["declined"].items()}
+    declined = {
+        member: f"declined{f': {code}' if code else ''}" for member, code in proposal["declined"].items()
+    }
     rows = [
         (member, f"signed, and {declined.pop(member)}" if member in declined else "signed")
-        for member in said["signed"]
+        for member in proposal["signed"]
     ]
     rows += declined.items()
-    rows += [(member, "not yet") for member in said["missing"] if member not in declined]
+    rows += [(member, "not yet") for member in proposal["missing"] if member not in declined]
     table(out, ("MEMBER", "ANSWER"), rows, "Nobody has signed.")
-    if said["state"] == "signing":
-        out.print(f"It needs the signatures of {counted(said['needed'], 'member')}.")
-        newcomers = {each["member"] for each in said["changes"] if each["what"] == "joins"}
-        if beside := newcomers.intersection(said["signed"]):
+    if proposal["state"] == "signing":
+        out.print(f"It needs the signatures of {counted(proposal['needed'], 'member')}.")
+        newcomers = {each["member"] for each in proposal["changes"] if each["what"] == "joins"}
+        if beside := newcomers.intersection(proposal["signed"]):
             out.print(f"Signatures of newcomers do not count towards these: {', '.join(sorted(beside))}.")
-        if unsigned := newcomers.difference(said["signed"]):
+        if unsigned := newcomers.difference(proposal["signed"]):
             out.print(f"Newcomers have to sign it, too. Not yet: {', '.join(sorted(unsigned))}.")
             out.print("Send them the file of the draft, and propose the file that they have signed.")
-        if len({*said["signed"], *said["missing"]} - newcomers - set(declined)) < said["needed"]:
+        if len({*proposal["signed"], *proposal["missing"]} - newcomers - set(declined)) < proposal["needed"]:
             out.print("It cannot get them, unless a member that declined signs after all.")
     # A node that still runs an earlier release does not say this.
-    if said.get("awaited"):
-        out.print(f"Too few nodes have taken part. Not yet: {', '.join(said['awaited'])}.")
+    if proposal.get("awaited"):
+        out.print(f"Too few nodes have taken part. Not yet: {', '.join(proposal['awaited'])}.")
         out.print("There, `comity node doctor` says why.")
-    out.print(f"Draft {said['draft'][:16]}, of {when(said['drafted'])}. Open until {when(said['until'])}.")
-    if said["yours"]:
-        file = word(proposal_file(hand.home, bytes.fromhex(said["draft"])))
+    out.print(
+        f"Draft {proposal['draft'][:16]}, of {when(proposal['drafted'])}. Open until {when(proposal['until'])}."
+    )
+    if proposal["yours"]:
+        file = word(proposal_file(hand.home, bytes.fromhex(proposal["draft"])))
         out.print(f"To look at it:  comity coalition show {file}")
         out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.word}")
-        out.print(f"To decline it:  comity coalition withdraw {said['draft'][:16]} --home {hand.home.word}")
+        out.print(
+            f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {hand.home.word}"
+        )

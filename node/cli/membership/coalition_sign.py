@@ -86,14 +86,14 @@ def _proposal(at: Signer, name: str) -> tuple[Path, str]:
     """
     hand = at.hand()
     found: list[tuple[Path, EpochProposal]] = []
-    for home, each in (belongings(hand.home) if hand.home.config.exists() else {}).items():
+    for home, belonging in (belongings(hand.home) if hand.home.config.exists() else {}).items():
         if at.coalition and home != hand.home:
             continue
         # A coalition that is out, or a node that is stopped, has no proposal to sign.
         with suppress(NodeError):
             found += [
                 (proposal_file(home, bytes.fromhex(said["draft"])), said)
-                for said in replace(hand, home=home, asks=each.coalition).reader().proposals()
+                for said in replace(hand, home=home, asks=belonging.coalition).reader().proposals()
                 if (is_prefix(name[:63]) and said["draft"].startswith(name))
                 or (said["state"] in ("signing", "ballot") and name in _newcomers(said))
             ]
@@ -120,8 +120,8 @@ def _proposal(at: Signer, name: str) -> tuple[Path, str]:
     return file, name
 
 
-def _newcomers(said: EpochProposal) -> set[str]:
-    return {change["member"] for change in said["changes"] if change["what"] == "joins"}
+def _newcomers(proposal: EpochProposal) -> set[str]:
+    return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
 
 
 def sign_file(
@@ -243,12 +243,18 @@ def renew_certificates(at: Signer, days: int) -> None:
     author = hand.organization(at.organization_key, None)
     rows: list[dict[str, Any]] = []
     signed: list[tuple[Hand, CoalitionFile, dict[str, Any]]] = []
-    for home, each in found.items():
-        if each in meant:
+    for home, belonging in found.items():
+        if belonging in meant:
             rows.append(
-                {"name": each.name, "coalition": each.coalition, "renewed": False, "until": 0, "problem": ""}
+                {
+                    "name": belonging.name,
+                    "coalition": belonging.coalition,
+                    "renewed": False,
+                    "until": 0,
+                    "problem": "",
+                }
             )
-            there = replace(hand, home=home, asks=each.coalition)
+            there = replace(hand, home=home, asks=belonging.coalition)
             with _noted(rows[-1]):
                 signed.append((there, _certified(there, author, days), rows[-1]))
     # Nothing is written before the last signature: the key may be in a device that fails.

@@ -31,10 +31,12 @@ _WORDS: Final[Mapping[str, str]] = {
 }
 
 
-def say_standing(out: Console, said: Any) -> None:
+def say_standing(out: Console, standing: Any) -> None:
     """Print the members of a coalition, and who has signed."""
-    number = said["draft"] if said["draft"] is not None else said["epoch"]
-    out.print(f"Coalition {said['name']}: epoch {number}, {said['state']}. {said['tolerance'].capitalize()}.")
+    number = standing["draft"] if standing["draft"] is not None else standing["epoch"]
+    out.print(
+        f"Coalition {standing['name']}: epoch {number}, {standing['state']}. {standing['tolerance'].capitalize()}."
+    )
     table(
         out,
         ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
@@ -46,51 +48,55 @@ def say_standing(out: Console, said: Any) -> None:
                 "yes" if node["certified"] else "no",
                 " ".join(node["addresses"]) or "-",
             )
-            for member in said["members"]
+            for member in standing["members"]
             for node in member["nodes"] or (_NO_NODE,)
         ),
         "No members yet.",
     )
-    out.print(f"Policies: {', '.join(said['policies']) or 'none'}. Drafted {when(said['started'])}.")
-    if said["unsigned"]:
-        out.print(f"Waits for the signature of {_signers_awaited(said)}: comity coalition sign FILE")
-    elif said["ballot"]:
+    out.print(f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {when(standing['started'])}.")
+    if standing["unsigned"]:
+        out.print(f"Waits for the signature of {_signers_awaited(standing)}: comity coalition sign FILE")
+    elif standing["ballot"]:
         out.print("Enough members have signed it. Once it is proposed, the nodes choose it by themselves.")
     # A member that has not signed yet certifies its node when it signs.
     alone = [
         node["node"]
-        for member in said["members"]
+        for member in standing["members"]
         for node in member["nodes"]
         if member["signed"] and not node["certified"]
     ]
     if alone:
         out.print(f"No certificate yet for {', '.join(alone)}: its organization signs the file again.")
-    if said["missing"]:
-        out.print(f"The file lacks {', '.join(said['missing'])}.")
-    if said["complete"] and len(said["members"]) > 1:
+    if standing["missing"]:
+        out.print(f"The file lacks {', '.join(standing['missing'])}.")
+    if standing["complete"] and len(standing["members"]) > 1:
         out.print("It is complete: everyone can join with it (comity coalition join FILE).")
-    elif said["complete"]:
+    elif standing["complete"]:
         out.print("It is complete.")
-    if said["fingerprint"] and said["state"] == "founded":
-        out.print(f"Fingerprint of its roots, to compare through another channel: {said['fingerprint']}")
+    if standing["fingerprint"] and standing["state"] == "founded":
+        out.print(f"Fingerprint of its roots, to compare through another channel: {standing['fingerprint']}")
 
 
-def _signers_awaited(said: Any) -> str:
+def _signers_awaited(standing: Any) -> str:
     """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
-    own = said["own_missing"]
-    others = [member for member in said["unsigned"] if member not in own]
-    if not said["ballot"] or not others:
-        return ", ".join(said["unsigned"])
-    wanted = f"enough of {', '.join(others)} ({said['needed']} members have to sign)"
+    own = standing["own_missing"]
+    others = [member for member in standing["unsigned"] if member not in own]
+    if not standing["ballot"] or not others:
+        return ", ".join(standing["unsigned"])
+    wanted = f"enough of {', '.join(others)} ({standing['needed']} members have to sign)"
     return f"{', '.join(own)}, and of {wanted}" if own else wanted
 
 
 def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
     """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
-    for each in warnings[:most]:
-        where = f"{each['file']}:{each['line']}:{each['column']}: " if each["line"] else f"{each['file']}: "
-        hint = f" ({each['hint']})" if each["hint"] else ""
-        out.print(f"{where}warning: {each['message']} [{each['code']}]{hint}")
+    for warning in warnings[:most]:
+        where = (
+            f"{warning['file']}:{warning['line']}:{warning['column']}: "
+            if warning["line"]
+            else f"{warning['file']}: "
+        )
+        hint = f" ({warning['hint']})" if warning["hint"] else ""
+        out.print(f"{where}warning: {warning['message']} [{warning['code']}]{hint}")
     if most is not None and len(warnings) > most:
         out.print(f"{counted(len(warnings) - most, 'more warning')}: comity coalition show FILE --json")
 
@@ -126,29 +132,29 @@ def say_next(console: Console, hand: Hand, value: Any) -> None:
 # Rules and classification
 
 
-def say_governance(out: Console, said: Any, *, full: bool = False) -> None:
+def say_governance(out: Console, governance: Any, *, full: bool = False) -> None:
     """Print the rules by which an epoch decides. `full` adds their text."""
-    out.print(f"Rules of epoch {said['epoch']}")
-    members, faults = counted(said["n"], "member"), counted(said["f"], "fault")
-    out.print(f"  {members}, {faults} tolerated, a quorum is {said['quorum']}")
-    signers = "a quorum of the members" if said["ballots"] else "all members"
+    out.print(f"Rules of epoch {governance['epoch']}")
+    members, faults = counted(governance["n"], "member"), counted(governance["f"], "fault")
+    out.print(f"  {members}, {faults} tolerated, a quorum is {governance['quorum']}")
+    signers = "a quorum of the members" if governance["ballots"] else "all members"
     out.print(f"  A change takes the signatures of {signers}")
-    out.print(f"  Publishers of reference values: {', '.join(said['publishers']) or 'none'}")
-    out.print(f"  Engines: {', '.join(engine[:ENGINE_DIGITS] for engine in said['engines'])}")
-    if not said["engine_accepted"]:
+    out.print(f"  Publishers of reference values: {', '.join(governance['publishers']) or 'none'}")
+    out.print(f"  Engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}")
+    if not governance["engine_accepted"]:
         out.print("    This version of Comity judges by another engine: the votes of its node do not count.")
-    for missing in said["missing"]:
+    for missing in governance["missing"]:
         out.print(f"  The file lacks {missing}, so it cannot be shown.")
     table(
         out,
         ("  CLASS OF AUTHORITY", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
         (
             (f"  {c['name']}", c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members")
-            for c in said["classes"]
+            for c in governance["classes"]
         ),
         "  No classes of authority.",
     )
-    for policy in said["policies"]:
+    for policy in governance["policies"]:
         _say_policy(out, policy, full=full)
 
 
@@ -203,8 +209,8 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
         table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
     if policy.get("sealed"):
         out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
-    for each in policy.get("recognises", ()):
-        out.print(f"  Recognises {_recognition(each)}.")
+    for recognition in policy.get("recognises", ()):
+        out.print(f"  Recognises {_recognition(recognition)}.")
     for terms in policy.get("tables", ()):
         out.print(
             f"  Table {terms['name']}, for pooled queries:", *(f"    {line}" for line in terms["words"])
@@ -253,12 +259,12 @@ def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
         out.print(f"Nothing changes from epoch {before} except the signatures.")
         return
     out.print(f"Changes from configuration version (epoch) {before}: + added, - removed, ~ changed")
-    for each in changes:
-        what = f"{_WORDS.get(each['what'], each['what'])} {each['name']}".rstrip()
-        note = f" ({each['note']})" if "note" in each else ""
-        out.print(f"  {_MARKS[each['change']]} {what}{note}")
-        for mark, value in zip("-+", _without_common_names(each), strict=True):
-            for line in _lines(each["what"], value):
+    for change in changes:
+        what = f"{_WORDS.get(change['what'], change['what'])} {change['name']}".rstrip()
+        note = f" ({change['note']})" if "note" in change else ""
+        out.print(f"  {_MARKS[change['change']]} {what}{note}")
+        for mark, value in zip("-+", _without_common_names(change), strict=True):
+            for line in _lines(change["what"], value):
                 out.print(f"      {mark} {line}")
 
 

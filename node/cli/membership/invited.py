@@ -78,9 +78,9 @@ def join_by_code(
         signed = _sign(visit, key + code.host_key, expect_key, expect_fingerprint, automation)
         folder.make()
         folder.write(signed)
-    for each in memberships(hand.home):
-        if any(epoch.id == signed.draft for epoch in each.file.epochs):
-            said = f"the code is used: this node has joined {each.file.name} with it"
+    for membership in memberships(hand.home):
+        if any(epoch.id == signed.draft for epoch in membership.file.epochs):
+            said = f"the code is used: this node has joined {membership.file.name} with it"
             raise Refused("invitation_used", said, hint="comity coalition list")
     steps.tell(at, "You have signed. If you interrupt this command, repeat it later with the same code.")
     file = parse_coalition(visit.until("admitted", signed.request).file, "the inviter's file")

@@ -329,13 +329,13 @@ def _admitting(at: Signer, hand: Hand) -> Hand:
 def _require_no_proposal(hand: Hand) -> None:
     """Only one draft of a configuration version comes into force, and without ballots each member signs only one."""
     has_ballots = bool(drafts.epoch_of(hand.coalition().epochs[-1]).ballot_keys)
-    for each in hand.reader().proposals():
-        if each["state"] in ("signing", "ballot") or not (
-            has_ballots or each["member"] == hand.config().member
+    for proposal in hand.reader().proposals():
+        if proposal["state"] in ("signing", "ballot") or not (
+            has_ballots or proposal["member"] == hand.config().member
         ):
             raise ConfigError(
-                f"{each['member']} has proposed the next configuration version already, and only one draft can come"
-                f" into force. Finish it first; or let {each['member']} withdraw it and invite. See"
+                f"{proposal['member']} has proposed the next configuration version already, and only one draft can come"
+                f" into force. Finish it first; or let {proposal['member']} withdraw it and invite. See"
                 " `comity coalition proposals`"
             )
 

@@ -29,8 +29,8 @@ def check(at: Here) -> None:
     }
 
     def say(out: Console) -> None:
-        for each in checked.warnings:
-            out.print(f"warning: {each}")
+        for warning in checked.warnings:
+            out.print(f"warning: {warning}")
         out.print(
             f"{hand.home.config} and the files beside it are sound: {checked.config.node},"
             f" {checked.config.listen or 'no port'}"

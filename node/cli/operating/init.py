@@ -208,6 +208,10 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     locations: list[str] = made["locations"]
     if not locations:
         out.print("  comity adopt '*' --file FILE    # the file with your definitions")
-    for each in locations:
-        place = f"--file {word(os.path.relpath(each))}" if each.endswith(".py") else f"--module {each}"
+    for location in locations:
+        place = (
+            f"--file {word(os.path.relpath(location))}"
+            if location.endswith(".py")
+            else f"--module {location}"
+        )
         out.print(f"  comity adopt '*' {place}")

@@ -220,11 +220,11 @@ def start(
     house = read_home_contents(place)
     readiness = Readiness.of_environment(os.environ)
 
-    def ready(said: Ready) -> None:
+    def ready(readiness: Ready) -> None:
         _collect_later_objects()
         # The log says the same. A full disk or a closed pipe behind the output does not end the node.
         with suppress(OSError):
-            _say_ready(_ready_value(said), as_json=at.as_json)
+            _say_ready(_ready_value(readiness), as_json=at.as_json)
 
     async def run() -> None:
         await run_node(house, ready=ready, make_transport=transport_for(house), readiness=readiness)
@@ -327,15 +327,15 @@ def _begin_log(home: Home, file: Path | None) -> None:
     log.info("node_starting", home=str(home.path.absolute()), version=__version__)
 
 
-def _ready_value(said: Ready) -> dict[str, object]:
+def _ready_value(readiness: Ready) -> dict[str, object]:
     """Return the JSON value that says that a node is ready."""
     return {
         "ready": True,
-        "address": said.addresses[0] if said.addresses else "",
-        "addresses": list(said.addresses),
-        "socket": str(said.socket),
-        "member": said.member,
-        "node": said.node,
-        "coalition": said.coalition,
-        "epoch": said.epoch,
+        "address": readiness.addresses[0] if readiness.addresses else "",
+        "addresses": list(readiness.addresses),
+        "socket": str(readiness.socket),
+        "member": readiness.member,
+        "node": readiness.node,
+        "coalition": readiness.coalition,
+        "epoch": readiness.epoch,
     }

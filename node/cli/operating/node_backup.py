@@ -197,22 +197,22 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     show_lines(value, as_json, said)
 
 
-def _say_after_restore(out: Console, hand: Hand, found: AfterRestore) -> None:
+def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> None:
     from comity.node.maintenance.restores import revoking
 
-    for sentence in found.undone:
+    for sentence in aftermath.undone:
         out.print(sentence)
-    if found.lists:
+    if aftermath.lists:
         out.print("These lists may be out of date. Each waits until it is made again or confirmed:")
-    for asset in found.lists:
+    for asset in aftermath.lists:
         out.print(f"  {assets_as_written(asset)}")
-    if found.credentials:
+    if aftermath.credentials:
         out.print(
             "These credentials may have been revoked or suspended. Each waits until it is renewed or confirmed:"
         )
-    for each in found.credentials:
-        out.print(f"  {short(each.credential)} of {each.subject} in {each.coalition}")
-    if found.taken_back:
+    for credential in aftermath.credentials:
+        out.print(f"  {short(credential.credential)} of {credential.subject} in {credential.coalition}")
+    if aftermath.taken_back:
         out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
-    for each in found.taken_back:
-        out.print(f"  {each.subject}, {each.state}: {revoking(hand.home, each)}")
+    for credential in aftermath.taken_back:
+        out.print(f"  {credential.subject}, {credential.state}: {revoking(hand.home, credential)}")

@@ -42,14 +42,14 @@ def doctor(at: Here) -> None:
         raise typer.Exit(NEGATIVE)
 
 
-def _say(out: Console, found: list[DoctorFinding]) -> None:
-    for finding in found:
+def _say(out: Console, findings: list[DoctorFinding]) -> None:
+    for finding in findings:
         about = f" {finding.about}:" if finding.about else ""
         out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
         if finding.command and finding.verdict != "ok":
             out.print(Verbatim(f"             {finding.command}"))
     counted = {
-        verdict: sum(finding.verdict == verdict for finding in found)
+        verdict: sum(finding.verdict == verdict for finding in findings)
         for verdict in ("wrong", "warning", "not tried")
     }
     out.print(", ".join(f"{count} {verdict}" for verdict, count in counted.items()) + ".")

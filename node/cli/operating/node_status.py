@@ -57,8 +57,8 @@ def status(
 
     def say(out: Console) -> None:
         _say_status(out, said)
-        for each in said.get("coalitions_out", ()):
-            out.print(f"The coalition {each['name']} is out: {each['problem']}.")
+        for coalition in said.get("coalitions_out", ()):
+            out.print(f"The coalition {coalition['name']} is out: {coalition['problem']}.")
         if until is not None and is_late:
             _say_late(out, said, until)
 
@@ -100,60 +100,62 @@ def awaited_status(
         time.sleep(POLL_S)
 
 
-def _is_member(said: NodeStatus) -> bool:
-    return any(each["self"] for each in said["members"])
+def _is_member(status: NodeStatus) -> bool:
+    return any(each["self"] for each in status["members"])
 
 
-def _is_set_back(said: NodeStatus) -> bool:
-    return (log := said.get("log")) is not None and log["set_back"]
+def _is_set_back(status: NodeStatus) -> bool:
+    return (log := status.get("log")) is not None and log["set_back"]
 
 
-def _reached(said: NodeStatus, until: str) -> bool:
-    if not (said["governance_complete"] and said["votes"] and _is_member(said)):
+def _reached(status: NodeStatus, until: str) -> bool:
+    if not (status["governance_complete"] and status["votes"] and _is_member(status)):
         return False
-    if said.get("undecidable"):
+    if status.get("undecidable"):
         return False
-    return bool(said["quorum_reachable"] if until == "quorum" else said["reachable"] == len(said["members"]))
+    return bool(
+        status["quorum_reachable"] if until == "quorum" else status["reachable"] == len(status["members"])
+    )
 
 
-def _waits_for(said: NodeStatus, until: str) -> str:
+def _waits_for(status: NodeStatus, until: str) -> str:
     """Return the reason for the wait, in one line."""
-    if not said["governance_complete"]:
+    if not status["governance_complete"]:
         return "waiting for taxonomy and policies"
-    if _is_set_back(said):
+    if _is_set_back(status):
         return "waiting: the node's disk was set back, so no decision is possible"
-    if said.get("undecidable") and said["reachable"] >= said["quorum"]:
+    if status.get("undecidable") and status["reachable"] >= status["quorum"]:
         return "waiting: members cannot meet, so no decision is possible"
-    wanted = said["quorum"] if until == "quorum" else len(said["members"])
-    if said["reachable"] < wanted:
-        return f"waiting: {counted(said['reachable'], 'member')} reachable, {wanted} are needed"
-    if until == "quorum" and not said["quorum_reachable"]:
-        return f"waiting: {_votes_missing(said)}"
+    wanted = status["quorum"] if until == "quorum" else len(status["members"])
+    if status["reachable"] < wanted:
+        return f"waiting: {counted(status['reachable'], 'member')} reachable, {wanted} are needed"
+    if until == "quorum" and not status["quorum_reachable"]:
+        return f"waiting: {_votes_missing(status)}"
     return "waiting: the node reads the records of other members, and does not vote yet"
 
 
-def _can_decide(said: NodeStatus) -> str:
-    if said["quorum_reachable"]:
+def _can_decide(status: NodeStatus) -> str:
+    if status["quorum_reachable"]:
         return "quorum available"
-    if said.get("undecidable") and said["reachable"] >= said["quorum"]:
+    if status.get("undecidable") and status["reachable"] >= status["quorum"]:
         return "no decision is possible"
-    return "no quorum is reachable" if said["reachable"] < said["quorum"] else _votes_missing(said)
+    return "no quorum is reachable" if status["reachable"] < status["quorum"] else _votes_missing(status)
 
 
-def _votes_missing(said: NodeStatus) -> str:
+def _votes_missing(status: NodeStatus) -> str:
     """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
-    silent = [each["member"] for each in said["members"] if each["connected"] and not each["counted"]]
+    silent = [each["member"] for each in status["members"] if each["connected"] and not each["counted"]]
     return f"the votes of {', '.join(silent)} do not count, so nothing can be decided"
 
 
-def _say_late(out: Console, said: NodeStatus, until: str) -> None:
+def _say_late(out: Console, status: NodeStatus, until: str) -> None:
     """Say why the node is not as wanted yet, and what to do next."""
-    if not _is_member(said):
+    if not _is_member(status):
         return
-    out.print(f"Not reached in time: {_waits_for(said, until).removeprefix('waiting: ')}.")
-    away = [each["member"] for each in said["members"] if not each["connected"]]
-    is_in_reach = said["reachable"] >= said["quorum"]
-    if is_in_reach and (said.get("undecidable") or (until == "quorum" and not said["quorum_reachable"])):
+    out.print(f"Not reached in time: {_waits_for(status, until).removeprefix('waiting: ')}.")
+    away = [each["member"] for each in status["members"] if not each["connected"]]
+    is_in_reach = status["reachable"] >= status["quorum"]
+    if is_in_reach and (status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])):
         out.print("The reason, and what to do: comity node status")
     elif away:
         out.print(f"Ask {', '.join(away)} whether their nodes run: comity node status")
@@ -174,16 +176,16 @@ def _why_no_vote(others: int) -> str:
     )
 
 
-def _say_obstacles(out: Console, said: NodeStatus) -> None:
-    if said.get("undecidable"):
-        out.print(f"No decision is possible: {said['undecidable']}.")
-    for sentence in said.get("meeting", ()):
+def _say_obstacles(out: Console, status: NodeStatus) -> None:
+    if status.get("undecidable"):
+        out.print(f"No decision is possible: {status['undecidable']}.")
+    for sentence in status.get("meeting", ()):
         out.print(f"Connections: {sentence}.")
-    if not said["votes"] and not _is_set_back(said):
-        out.print(_why_no_vote(said["quorum"] - 1))
-    if not said["governance_complete"]:
+    if not status["votes"] and not _is_set_back(status):
+        out.print(_why_no_vote(status["quorum"] - 1))
+    if not status["governance_complete"]:
         out.print("The taxonomy or the policies have not arrived yet: nothing can be judged.")
-    if not said["engine_accepted"]:
+    if not status["engine_accepted"]:
         out.print(
             "This version judges by an engine that the coalition does not accept: its votes do not count."
         )
@@ -195,23 +197,24 @@ def _how_reached(member: MemberStatus) -> str:
     return "this node" if member["self"] else "yes" if member["connected"] else "no"
 
 
-def _say_status(out: Console, said: NodeStatus) -> None:
-    out.print(f"{said['node']} has been running since {when(said['started'])}")
-    if not _is_member(said):
+def _say_status(out: Console, status: NodeStatus) -> None:
+    out.print(f"{status['node']} has been running since {when(status['started'])}")
+    if not _is_member(status):
         out.print(
-            f"{said['member']} is not a member of {said['coalition_name']} in epoch {said['epoch']}. Its node shows"
+            f"{status['member']} is not a member of {status['coalition_name']} in epoch"
+            f" {status['epoch']}. Its node shows"
             " and exports what it has, and takes part in no decision."
         )
         out.print(
             "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE"
         )
         return
-    out.print(f"Coalition {said['coalition_name']}, epoch {said['epoch']}: {said['tolerance']}.")
+    out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
     out.print(
-        f"{said['reachable']} of {len(said['members'])} members reachable, a quorum is {said['quorum']}:"
-        f" {_can_decide(said)}."
+        f"{status['reachable']} of {len(status['members'])} members reachable, a quorum is {status['quorum']}:"
+        f" {_can_decide(status)}."
     )
-    _say_obstacles(out, said)
+    _say_obstacles(out, status)
     table(
         out,
         ("MEMBER", "REACHABLE", "SINCE", "VERSION"),
@@ -223,39 +226,39 @@ def _say_status(out: Console, said: NodeStatus) -> None:
                 # A node that was not restarted since the upgrade may not say it.
                 ", ".join(each.get("versions", ())) or "unknown",
             )
-            for each in said["members"]
+            for each in status["members"]
         ),
         "",
     )
     away = [
         each["member"]
-        for each in said["members"]
+        for each in status["members"]
         if not (each["connected"] or each["problem"] or each.get("dials_out"))
     ]
     if away:
         out.print(f"Ask {' and '.join(away)} whether the node runs.")
         out.print("If its address has changed, join with the coalition.toml in its node directory:")
         out.print("  comity coalition join FILE")
-    for each in said["members"]:
-        if each["problem"]:
-            out.print(f"{each['member']}: {each['problem']}.")
-            if each["cure"]:
-                out.print(f"  {each['cure']}")
-        if each["misbehaviour"]["count"]:
-            _say_misbehaviour(out, each["member"], each["misbehaviour"], counted=each["counted"])
-    for name, proofs in said["misbehaviour_of_others"].items():
+    for member in status["members"]:
+        if member["problem"]:
+            out.print(f"{member['member']}: {member['problem']}.")
+            if member["cure"]:
+                out.print(f"  {member['cure']}")
+        if member["misbehaviour"]["count"]:
+            _say_misbehaviour(out, member["member"], member["misbehaviour"], counted=member["counted"])
+    for name, proofs in status["misbehaviour_of_others"].items():
         _say_misbehaviour(out, name, proofs, counted=True)
-    if log := said.get("log"):
+    if log := status.get("log"):
         _say_log(out, log)
-    listed = ", ".join(f"{count} {standing}" for standing, count in said["intents"].items())
+    listed = ", ".join(f"{count} {standing}" for standing, count in status["intents"].items())
     out.print(f"Own intents: {listed or 'none'}.")
-    for waits in said["waiting"]:
+    for waits in status["waiting"]:
         needs = " and ".join(term(need) for need in waits["needs"])
         out.print(
             f"  {short(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
             + (f"; needs {needs}" if needs else "")
         )
-    if said["waiting"]:
+    if status["waiting"]:
         out.print("`comity waiting` says why, and what to do.")
 
 
@@ -265,17 +268,17 @@ def _say_log(out: Console, log: LogStatus) -> None:
         out.print(f"Witnesses that do not cosign: {', '.join(failing)}.")
 
 
-def _say_misbehaviour(out: Console, member: str, said: Misbehaviour, *, counted: bool) -> None:
-    proofs = said["proofs"]
+def _say_misbehaviour(out: Console, member: str, misbehaviour: Misbehaviour, *, counted: bool) -> None:
+    proofs = misbehaviour["proofs"]
     rules = ", ".join(sorted({each["rule"] for each in proofs}))
-    held = "1 proof is held" if said["count"] == 1 else f"{said['count']} proofs are held"
+    held = "1 proof is held" if misbehaviour["count"] == 1 else f"{misbehaviour['count']} proofs are held"
     without = (
         ""
         if counted or rules == "two_histories"
         else "; its votes do not count towards a quorum until the next configuration version"
     )
     out.print(f"{member} has provably contradicted itself ({rules}): {held}{without}.")
-    if "two_histories" in said:
-        out.print(f"{said['two_histories']}.")
+    if "two_histories" in misbehaviour:
+        out.print(f"{misbehaviour['two_histories']}.")
     first = short(proofs[0]["id"])
     out.print(f"To let anybody verify this: comity lineage export {first} --out proof.bundle")

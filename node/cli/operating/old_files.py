@@ -98,7 +98,7 @@ def _say(out: Console, value: dict[str, Any], own: str) -> None:
         for file in each["files"] or ["none is left here"]
     )
     table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This store has nothing that is out of date.")
-    for each in value["left"]:
-        out.print(f"Not deleted: {each}.")
-    for each in value["elsewhere"]:
-        out.print(f"{own_name(each, own)} has versions that are out of date, and is not in this store.")
+    for entry in value["left"]:
+        out.print(f"Not deleted: {entry}.")
+    for entry in value["elsewhere"]:
+        out.print(f"{own_name(entry, own)} has versions that are out of date, and is not in this store.")

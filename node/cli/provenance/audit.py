@@ -219,8 +219,8 @@ def _require_known(question: Question) -> None:
         raise ConfigError(
             f"--template {question.template!r:.80} is not exactly one of: {', '.join(templates())}"
         )
-    for each in set(question.outcomes) - OUTCOMES.keys():
-        raise ConfigError(f"--outcome {each!r:.80} is not one of: {', '.join(OUTCOMES)}")
+    for outcome in set(question.outcomes) - OUTCOMES.keys():
+        raise ConfigError(f"--outcome {outcome!r:.80} is not one of: {', '.join(OUTCOMES)}")
 
 
 def _unknown_names(question: Question, past: Past, store: History) -> list[str]:

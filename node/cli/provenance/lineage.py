@@ -82,7 +82,7 @@ def show_lineage(at: Lister, name: VersionArgument, partition: VersionPartitionO
         say_left_out(Listed(said["actuations"], said["next"], said["left_out"]), at)
 
 
-def _say_chosen(out: Console, said: Lineage) -> None:
+def _say_chosen(out: Console, lineage: Lineage) -> None:
     table(
         out,
         ("MADE", "ASSET", "PARTITION", "DECIDED", "STATE", "BY", "ACTUATION"),
@@ -96,33 +96,35 @@ def _say_chosen(out: Console, said: Lineage) -> None:
                 each.get("requester", each["member"]),
                 short(each["actuation"]),
             )
-            for each in said["actuations"]
+            for each in lineage["actuations"]
         ),
         "No such versions.",
     )
 
 
-def _say_partitions(out: Console, said: PartitionList) -> None:
-    out.print(f"{said['asset']} has {len(said['partitions'])} partitions here: --partition KEY shows one.")
+def _say_partitions(out: Console, listing: PartitionList) -> None:
+    out.print(
+        f"{listing['asset']} has {len(listing['partitions'])} partitions here: --partition KEY shows one."
+    )
     table(
         out,
         ("PARTITION", "GENERATION", "MADE", "ACTUATION"),
         (
             (named(each["partition"]), each["generation"], minute(each["made_at"]), short(each["actuation"]))
-            for each in said["partitions"]
+            for each in listing["partitions"]
         ),
         "",
     )
 
 
-def say_lineage(out: Console, said: Lineage) -> None:
+def say_lineage(out: Console, lineage: Lineage) -> None:
     """Print the versions, each before those that it was made from. Distant versions are only counted."""
-    by_id = {each["actuation"]: each for each in said["actuations"]}
+    by_id = {each["actuation"]: each for each in lineage["actuations"]}
     # The node lists the nearest first.
-    near, far = said["actuations"][:NEAR_MAX], said["actuations"][NEAR_MAX:]
-    waiting = [(said["target"], 0)]
+    near, far = lineage["actuations"][:NEAR_MAX], lineage["actuations"][NEAR_MAX:]
+    waiting = [(lineage["target"], 0)]
     shown: set[str] = set()
-    told = {each["actuation"] for each in near} | set(said["missing"])
+    told = {each["actuation"] for each in near} | set(lineage["missing"])
     while waiting:
         actuation, depth = waiting.pop()
         indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps back: " if depth > INDENTS_MAX else "")
@@ -148,76 +150,82 @@ def say_lineage(out: Console, said: Lineage) -> None:
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
         _say_far(out, far, len(near))
-    if said["missing"]:
-        out.print(f"Not held here, nor by a reachable member: {counted(len(said['missing']), 'ancestor')}.")
-    if said["left_out"]:
-        out.print(f"Left out: {counted(said['left_out'], 'version')}, further back than these.")
+    if lineage["missing"]:
+        out.print(
+            f"Not held here, nor by a reachable member: {counted(len(lineage['missing']), 'ancestor')}."
+        )
+    if lineage["left_out"]:
+        out.print(f"Left out: {counted(lineage['left_out'], 'version')}, further back than these.")
 
 
-def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
+def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.client.earlier_values import OLDER_ROWS
     from comity.node.client.engine_types import not_allowed
     from comity.node.messages.pooled import PADDED
 
-    state = each.get("governance", {})
-    sizes = [counted(count, noun) for count, noun in ((each["rows"], "row"), (each["size"], "byte")) if count]
+    state = version.get("governance", {})
+    sizes = [
+        counted(count, noun) for count, noun in ((version["rows"], "row"), (version["size"], "byte")) if count
+    ]
     # The size of a table in an engine is that of its list of hashes.
-    sizes = [counted(each["rows"], "row")] if "enforcement" in each else sizes
-    if kind := PADDED.get(each["media_type"]):
+    sizes = [counted(version["rows"], "row")] if "enforcement" in version else sizes
+    if kind := PADDED.get(version["media_type"]):
         sizes = [f"{kind} (rows and size are not recorded)"]
-    content = ", ".join([*sizes, f"digest {short(each['digest'])}"]) if sizes else "without content"
-    verb = "adopted" if each.get("adopted") else "written"
+    content = ", ".join([*sizes, f"digest {short(version['digest'])}"]) if sizes else "without content"
+    verb = "adopted" if version.get("adopted") else "written"
     out.print(
-        f"{indent}  {verb} {when(each['made_at'])} by {each.get('requester', each['member'])}: "
-        f"{content if each['bound'] else 'without a content hash'}"
+        f"{indent}  {verb} {when(version['made_at'])} by {version.get('requester', version['member'])}: "
+        f"{content if version['bound'] else 'without a content hash'}"
     )
-    if each.get("adopted") and "foreign" not in each:
+    if version.get("adopted") and "foreign" not in version:
         out.print(f"{indent}  the data existed before, and its origin is not known")
-    voters = ", ".join(each.get("voters", [])) or "unknown"
-    out.print(f"{indent}  {each.get('mode', 'permitted')}: permit {short(each['permit'])} by {voters}")
-    for sentence in filter(None, (each.get("seen"), not_allowed(each))):
+    voters = ", ".join(version.get("voters", [])) or "unknown"
+    out.print(f"{indent}  {version.get('mode', 'permitted')}: permit {short(version['permit'])} by {voters}")
+    for sentence in filter(None, (version.get("seen"), not_allowed(version))):
         out.print(f"{indent}    {sentence}")
-    if withheld := each.get("columns_withheld"):
+    if withheld := version.get("columns_withheld"):
         # Only a record that names the columns of a version says what the table has.
-        said = "withheld columns" if each["columns"] else "the permit withholds the columns"
+        said = "withheld columns" if version["columns"] else "the permit withholds the columns"
         out.print(f"{indent}    {said}: {', '.join(withheld)}")
-    if each.get("mode") == "restrict" and not each["columns"]:
+    if version.get("mode") == "restrict" and not version["columns"]:
         out.print(f"{indent}    Comity has not seen the columns of this version")
-    if each["media_type"].endswith(OLDER_ROWS):
+    if version["media_type"].endswith(OLDER_ROWS):
         out.print(f"{indent}    it may have rows of earlier runs, which were not made from these inputs")
-    for obligation in each.get("obligations", ()):
+    for obligation in version.get("obligations", ()):
         out.print(f"{indent}    under the obligation: {term(obligation)}")
     out.print(
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
-    for sentence in dict.fromkeys(map(vouched_sentence, each.get("vouched", ()))):
+    for sentence in dict.fromkeys(map(vouched_sentence, version.get("vouched", ()))):
         out.print(f"{indent}  {sentence}")
     vouched = {
         origin
-        for row in each.get("vouched", ())
-        if row["asset"] == each["asset"]
+        for row in version.get("vouched", ())
+        if row["asset"] == version["asset"]
         for origin in row["origins"]
     }
     for crossing in (
-        c for c in each.get("crossings", ()) if not c["actuations"] and c["origin"] not in vouched
+        c for c in version.get("crossings", ()) if not c["actuations"] and c["origin"] not in vouched
     ):
         out.print(
-            f"{indent}  from internal data, by the word of {each['member']}: owners {', '.join(crossing['owners'])};"
+            f"{indent}  from internal data, by the word of {version['member']}: owners {', '.join(crossing['owners'])};"
             f" classes {', '.join(crossing['data_classes']) or 'none'}"
         )
-    if old := each.get("foreign"):
+    if old := version.get("foreign"):
         out.print(
             f"{indent}  same content as {short(old['actuation'])} of coalition {short(old['coalition'])}"
         )
-    _say_wrong(out, each, f"{indent}  ")
+    _say_wrong(out, version, f"{indent}  ")
 
 
-def _say_wrong(out: Console, each: MadeVersion, indent: str) -> None:
-    if each.get("against"):
-        out.print(f"{indent}{version_state(each['state'])}: may not be used, {', '.join(each['against'])}")
-    for mark in each.get("marks", ()):
+def _say_wrong(out: Console, version: MadeVersion, indent: str) -> None:
+    if version.get("against"):
+        out.print(
+            f"{indent}{version_state(version['state'])}: may not be used, {', '.join(version['against'])}"
+        )
+    for mark in version.get("marks", ()):
         out.print(f"{indent}tainted: {mark['message']}")
 
 
@@ -227,14 +235,14 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
         f"These are the nearest {near} versions. {len(far)} more are further back, and --limit lists them:"
     )
     by_asset: dict[str, list[int]] = {}
-    for each in far:
-        by_asset.setdefault(each["asset"], []).append(each["made_at"])
+    for version in far:
+        by_asset.setdefault(version["asset"], []).append(version["made_at"])
     for asset, made in sorted(by_asset.items()):
         out.print(f"  {asset}: {len(made)}, written {when(min(made))} to {when(max(made))}")
     wrong = [each for each in far if each.get("against") or each.get("marks")]
-    for each in wrong[:WRONG_MAX]:
-        out.print(f"  {each['asset']}  {short(each['actuation'])}")
-        _say_wrong(out, each, "    ")
+    for version in wrong[:WRONG_MAX]:
+        out.print(f"  {version['asset']}  {short(version['actuation'])}")
+        _say_wrong(out, version, "    ")
     if len(wrong) > WRONG_MAX:
         out.print(f"  {len(wrong) - WRONG_MAX} more are invalidated or tainted.")
 
@@ -345,10 +353,10 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
 
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
-        for each in keys if form is Format.IN_TOTO else ():
-            console.print(f"Public key (Ed25519): {each['public']}", f"Key id: {each['id']}")
-        for each in left_out[:LEFT_OUT_MAX]:
-            console.print(f"{_reason(each)}.")
+        for entry in keys if form is Format.IN_TOTO else ():
+            console.print(f"Public key (Ed25519): {entry['public']}", f"Key id: {entry['id']}")
+        for entry in left_out[:LEFT_OUT_MAX]:
+            console.print(f"{_reason(entry)}.")
         if len(left_out) > LEFT_OUT_MAX:
             console.print(f"{len(left_out) - LEFT_OUT_MAX} more are left out, and --json lists them.")
 

@@ -117,12 +117,12 @@ def _compare(at: Here, folder: Path) -> None:
             out.print(
                 f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
             )
-        for each in found:
-            out.print(f"Disputed: {each.asset}, under credential {short(each.credential)}")
-            for record, why in list(each.records.items())[:SAID_MAX]:
+        for dispute in found:
+            out.print(f"Disputed: {dispute.asset}, under credential {short(dispute.credential)}")
+            for record, why in list(dispute.records.items())[:SAID_MAX]:
                 out.print(f"  {record}: {why}")
-            if len(each.records) > SAID_MAX:
-                out.print(f"  --json names {len(each.records) - SAID_MAX} more.")
+            if len(dispute.records) > SAID_MAX:
+                out.print(f"  --json names {len(dispute.records) - SAID_MAX} more.")
         out.print(f"Disputed lines: {len(found)}.")
 
     value = {"member": said.member, "materializations": total, "only_requested": requested}

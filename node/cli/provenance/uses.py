@@ -76,8 +76,8 @@ def uses(
     show(found, at.as_json, lambda out: _say_uses(out, found, own))
 
 
-def _say_uses(out: Console, said: AssetUses, own: str) -> None:
-    slot = slot_of(said["asset"], said["partition"])
+def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
+    slot = slot_of(uses["asset"], uses["partition"])
     table(
         out,
         ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"),
@@ -89,34 +89,35 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
                 _steps(each),
                 minute(each["last"]),
             )
-            for each in said["uses"]
+            for each in uses["uses"]
         ),
         f"No use of {slot} is known here.",
     )
-    if said["uses_more"]:
-        out.print(f"{said['uses_more']} more are left out: choose a shorter time with --since and --before.")
-    if any(each["without_result"] for each in said["uses"]):
+    if uses["uses_more"]:
+        out.print(f"{uses['uses_more']} more are left out: choose a shorter time with --since and --before.")
+    if any(each["without_result"] for each in uses["uses"]):
         out.print(
             "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
-    _say_copies(out, said, own)
-    for look in said.get("looks", ()):
+    _say_copies(out, uses, own)
+    for look in uses.get("looks", ()):
         who, seen = (
             own_name(look["who"].removeprefix("spiffe://"), own),
-            slot_of(said["asset"], look["partition"]),
+            slot_of(uses["asset"], look["partition"]),
         )
         out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
-    if said.get("looks_more"):
-        out.print(f"{said['looks_more']} older looks are left out.")
-    for each in said.get("keys", ()):
-        who = own_name(each["who"].removeprefix("spiffe://"), own) + f" (worker {each['worker']})" * bool(
-            each["worker"]
-        )
+    if uses.get("looks_more"):
+        out.print(f"{uses['looks_more']} older looks are left out.")
+    for recipient in uses.get("keys", ()):
+        who = own_name(
+            recipient["who"].removeprefix("spiffe://"), own
+        ) + f" (worker {recipient['worker']})" * bool(recipient["worker"])
         out.print(
-            f"{who} was given the keys of {counted(each['versions'], 'version')} {_FOR[each['role']]}, the last at"
-            f" {when(each['last'])}."
+            f"{who} was given the keys of {counted(recipient['versions'], 'version')}"
+            f" {_FOR[recipient['role']]}, the last at"
+            f" {when(recipient['last'])}."
         )
-    _say_unknown(out, said["unknown"])
+    _say_unknown(out, uses["unknown"])
 
 
 def _who(use: AssetUse, own: str) -> str:
@@ -130,24 +131,24 @@ def _steps(use: AssetUse) -> str:
     return f"{use['steps']}, {without} without a result" if without else str(use["steps"])
 
 
-def _say_copies(out: Console, said: AssetUses, own: str) -> None:
+def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
     """Print for each partner how many versions it got, and the newest one."""
     copies: defaultdict[str, list[PartnerCopy]] = defaultdict(list)
-    for each in said["copies"]:
-        copies[each["to"]].append(each)
+    for copy in uses["copies"]:
+        copies[copy["to"]].append(copy)
     for member, got in copies.items():
         last, versions = got[0], counted(len(got), "version")
-        slot = slot_of(said["asset"], last["partition"])
+        slot = slot_of(uses["asset"], last["partition"])
         by = ", ".join(own_name(each.removeprefix("spiffe://"), own) for each in last.get("approved_by", ()))
         out.print(
             f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
             f" {last['generation']}{f', approved by {by}' * bool(by)}."
         )
-    if said["copies_more"]:
-        out.print(f"{said['copies_more']} older copies are left out.")
+    if uses["copies_more"]:
+        out.print(f"{uses['copies_more']} older copies are left out.")
 
 
-def _say_made(out: Console, said: AssetsMade, own: str) -> None:
+def _say_made(out: Console, descendants: AssetsMade, own: str) -> None:
 
     table(
         out,
@@ -160,11 +161,11 @@ def _say_made(out: Console, said: AssetsMade, own: str) -> None:
                 minute(each["last"]),
                 ", ".join(EVERY.get(member, member) for member in each["copied_to"]) or "-",
             )
-            for each in said["made"]
+            for each in descendants["made"]
         ),
-        f"Nothing that was made from {slot_of(said['asset'], said['partition'])} is known here.",
+        f"Nothing that was made from {slot_of(descendants['asset'], descendants['partition'])} is known here.",
     )
-    if old := said.get("out_of_date"):
+    if old := descendants.get("out_of_date"):
         out.print("")
         table(
             out,
@@ -184,11 +185,11 @@ def _say_made(out: Console, said: AssetsMade, own: str) -> None:
             ),
             "",
         )
-    _say_unknown(out, said["unknown"])
+    _say_unknown(out, descendants["unknown"])
 
 
 def _say_unknown(out: Console, sentences: list[str]) -> None:
     if sentences:
         out.print("Not known here:")
-    for each in sentences:
-        out.print(f"  {each}")
+    for sentence in sentences:
+        out.print(f"  {sentence}")

@@ -95,8 +95,8 @@ def publish(
     def say(out: Console) -> None:
         slot = slot_of(said.asset, said.partition)
         out.print(f"{said.outcome}: {slot}, {short(said.actuation)}. Verification {said.verification}")
-        for each in checks:
-            out.print(f"  {each.code}" + (f": {each.message}" if each.message else ""))
+        for check_name in checks:
+            out.print(f"  {check_name.code}" + (f": {check_name.message}" if check_name.message else ""))
         if said.outcome == "failed":
             out.print(
                 "  it counts: nobody may use the version, and its writer's node rolls it back or quarantines it"
@@ -111,14 +111,14 @@ def publish(
         raise typer.Exit(NEGATIVE)
 
 
-def _say_others(version: str, found: TermForm, *, as_json: bool) -> None:
+def _say_others(version: str, difference: TermForm, *, as_json: bool) -> None:
     """Print that a file differs from a version. This is about the file, so nobody else learns of it."""
-    value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(found)]}
+    value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(difference)]}
 
     show_lines(
         value,
         as_json,
-        f"{found.message}. Nothing was published.",
+        f"{difference.message}. Nothing was published.",
         "If this is the file of that version and it was changed, report that with --failed.",
     )
 
@@ -207,13 +207,13 @@ def list_said(at: Here, name: VersionArgument, partition: VersionPartitionOption
     show(said, at.as_json, say)
 
 
-def _looked_at(said: VersionReport) -> str:
+def _looked_at(report: VersionReport) -> str:
     """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
-    if said["check"]:
-        return f"{said['claim']} {named(said['check'])}"
-    if said["claim"] and said.get("cause"):
-        return f"{said['claim']} {said['cause']}"
-    return said["claim"] or ", ".join(check["code"] for check in said["checks"]) or "-"
+    if report["check"]:
+        return f"{report['claim']} {named(report['check'])}"
+    if report["claim"] and report.get("cause"):
+        return f"{report['claim']} {report['cause']}"
+    return report["claim"] or ", ".join(check["code"] for check in report["checks"]) or "-"
 
 
 @command(app, "withdraw", "comity verification withdraw RECORD")

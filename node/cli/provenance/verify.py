@@ -230,9 +230,9 @@ def _no_bundle(data: bytes, problem: str) -> str:
     return "not a bundle: this is a text file" if text.isprintable() or "\n" in text else "not a bundle"
 
 
-def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None:
+def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -> None:
     out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
-    out.print(f"  fingerprint {found}")
+    out.print(f"  fingerprint {fingerprint}")
     out.print("  Compare it with the fingerprint that the coalition itself gives you.")
     out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
     if not report.cosigned:

@@ -81,7 +81,7 @@ def withheld(
     show({"days": page["days"], "withheld": rows}, at.as_json, say)
 
 
-def _values(each: WithheldRows) -> str:
-    more = len(each["values"]) - VALUES_SHOWN_MAX
-    listed = ", ".join(each["values"][:VALUES_SHOWN_MAX])
+def _values(rows: WithheldRows) -> str:
+    more = len(rows["values"]) - VALUES_SHOWN_MAX
+    listed = ", ".join(rows["values"][:VALUES_SHOWN_MAX])
     return f"{listed}, and {more} more" if more > 0 else listed or "-"

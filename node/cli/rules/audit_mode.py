@@ -165,43 +165,43 @@ def report(
     show(found, at.as_json, lambda out: say_report(out, found))
 
 
-def say_report(out: Console, found: ObservationReport) -> None:
+def say_report(out: Console, report: ObservationReport) -> None:
     """Print a report. Assets of which it says the same share one entry."""
-    out.print(_in_words(found["patterns"]))
-    for gap in sorted(found["gaps"], key=lambda each: each["first"]):
+    out.print(_in_words(report["patterns"]))
+    for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
         out.print(
             f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was in"
             " audit mode."
         )
-    if enforced := found.get("enforced"):
+    if enforced := report.get("enforced"):
         out.print(f"Steps ran in audit mode for assets that are enforced now: {first_of(enforced)}.")
-    if not found["assets"]:
+    if not report["assets"]:
         out.print(f"No {'other ' if enforced else ''}step in audit mode has run in this time.")
-    elif found["ungoverned"]:
-        named = first_of(found["ungoverned"])
-        without = f"{len(found['ungoverned'])} of them without any policy: {named}"
-        out.print(f"{counted(found['assets'], 'asset')}, {without}.")
+    elif report["ungoverned"]:
+        named = first_of(report["ungoverned"])
+        without = f"{len(report['ungoverned'])} of them without any policy: {named}"
+        out.print(f"{counted(report['assets'], 'asset')}, {without}.")
     else:
-        out.print(f"{counted(found['assets'], 'asset')}, each covered by a policy.")
+        out.print(f"{counted(report['assets'], 'asset')}, each covered by a policy.")
     alike: defaultdict[str, list[list[ObservationEntry]]] = defaultdict(list)
-    for _, entries in groupby(found["observations"], key=lambda each: each["asset"]):
+    for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
         listed = list(entries)
         alike[repr([_told(each) for each in listed])].append(listed)
     for group in sorted(alike.values(), key=lambda group: _place(group[0])):
         _say_assets(out, group)
-    if left_open := found.get("left_open"):
+    if left_open := report.get("left_open"):
         out.print()
         say_left_open(out, left_open)
 
 
-def say_left_open(out: Console, found: Sequence[LeftOpen]) -> None:
+def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
     """Print the columns and assets that no class reaches."""
-    if found:
+    if gaps:
         out.print(
             "Left open. To close it, add an entry to the policy, or list the columns with their classes:"
         )
-    for each in found:
-        out.print(f"  {each['asset']}: {each['message']}")
+    for gap in gaps:
+        out.print(f"  {gap['asset']}: {gap['message']}")
 
 
 def _place(listed: Sequence[ObservationEntry]) -> int:
@@ -209,9 +209,9 @@ def _place(listed: Sequence[ObservationEntry]) -> int:
     return min((_ORDER.index(each["outcome"]) for each in listed if each["in_newest"]), default=len(_ORDER))
 
 
-def _told(each: ObservationEntry) -> Sequence[object]:
+def _told(entry: ObservationEntry) -> Sequence[object]:
     """An entry of the report: one reason, and the assets that share it with the same advice."""
-    said: dict[str, object] = dict(each)
+    said: dict[str, object] = dict(entry)
     return [said[name] for name in ("outcome", "message", "in_newest", "outdated", "readers", "advice")]
 
 

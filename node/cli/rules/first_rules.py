@@ -100,9 +100,11 @@ def _read_project(dagster: Path | None) -> dict[str, Location]:
 
 def say_proposals(out: Console, made: dict[str, Any]) -> None:
     """Print what was found in a project, so that people look at it."""
-    for each in made["unread"]:
-        out.print(f"Nothing is proposed for the assets of {each['location']}, because {each['problem']}:")
-        for line in each["traceback"]:
+    for failure in made["unread"]:
+        out.print(
+            f"Nothing is proposed for the assets of {failure['location']}, because {failure['problem']}:"
+        )
+        for line in failure["traceback"]:
             out.print(f"  {line}")
     for path, text in made["additions"].items():
         if path.endswith(".toml"):

@@ -303,9 +303,13 @@ def _say_found(
         hint = f" ({problem.hint})" if problem.hint else ""
         place = f"{rules}:{problem.line}:{problem.column}"
         out.print(f"{place}: {problem.severity}: {problem.message} [{problem.code}]{hint}")
-    for each in obligations:
-        assets = f"the assets of {each['pattern']} that it matches" if each["pattern"] else "its assets"
-        out.print(f"{each['rule']}, for {assets}: {each['message']}")
+    for obligation in obligations:
+        assets = (
+            f"the assets of {obligation['pattern']} that it matches"
+            if obligation["pattern"]
+            else "its assets"
+        )
+        out.print(f"{obligation['rule']}, for {assets}: {obligation['message']}")
 
 
 def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:

@@ -19,9 +19,9 @@ def grouped(
 ) -> dict[str, Any]:
     """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
     differing: defaultdict[str, list[OtherDecision]] = defaultdict(list)
-    for each in others:
-        same = replace(each, decision="", at=0, member="")
-        differing[repr(same)].append(each)
+    for other in others:
+        same = replace(other, decision="", at=0, member="")
+        differing[repr(same)].append(other)
     without: defaultdict[str, list[UnjudgedDecision]] = defaultdict(list)
     for decision in unjudged:
         without[f"{decision.code} {decision.message}"].append(decision)
@@ -48,13 +48,13 @@ def grouped(
     }
 
 
-def say_tried(out: Console, said: dict[str, Any], own: str) -> None:
+def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
     """Print the result of a trial at the member `own`."""
 
     def terms(listed: Sequence[dict[str, Any]]) -> list[TermForm]:
         return [TermForm(**each) for each in listed]
 
-    if said["differences"]:
+    if trial["differences"]:
         table(
             out,
             ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"),
@@ -70,15 +70,15 @@ def say_tried(out: Console, said: dict[str, Any], own: str) -> None:
                     if each["foreseen"] == "ungoverned"
                     else _why(terms(each["causes"]), terms(each["causes_gone"])),
                 )
-                for each in said["differences"]
+                for each in trial["differences"]
             ),
             "",
         )
-    for each in said["unjudged"]:
-        count = counted(len(each["decisions"]), "decision")
-        out.print(f"{count} cannot be judged again: {each['message'] or each['code']} [{each['code']}]")
+    for group in trial["unjudged"]:
+        count = counted(len(group["decisions"]), "decision")
+        out.print(f"{count} cannot be judged again: {group['message'] or group['code']} [{group['code']}]")
     out.print(
-        f"{counted(said['judged'], 'past decision')} judged again: {said['others']} would have been different."
+        f"{counted(trial['judged'], 'past decision')} judged again: {trial['others']} would have been different."
     )
 
 

@@ -169,8 +169,8 @@ def _agree_to_all(
             console.print(
                 "  If the data cross into another coalition, that includes the members there that policy allows."
             )
-        for each in lacking:
-            console.print(f"  still missing: {each.message}")
+        for need in lacking:
+            console.print(f"  still missing: {need.message}")
         if not lacking:
             console.print(
                 "  the next run that materializes or reads the asset writes the copy, if nothing else is missing"
@@ -324,20 +324,20 @@ def list_releases(at: Lister) -> None:
         page,
         at,
         ("ASSET", "TO", "STATE", "BY", "UNTIL", "RECORD"),
-        lambda each: (
-            in_words(each),
-            each["to"],
-            each["state"],
-            ", ".join(each["who"]),
-            minute(each["until"]),
-            short(each["record"]) or "-",
+        lambda release: (
+            in_words(release),
+            release["to"],
+            release["state"],
+            ", ".join(release["who"]),
+            minute(release["until"]),
+            short(release["record"]) or "-",
         ),
         "No releases.",
     )
     single = (row for row in reversed(page.rows) if "version" in row and what_next(row))
     notes = {(row["asset"], what_next(row)): row for row in single if not at.as_json}
-    for (_, said), row in notes.items():
-        Console().print(f"{in_words(row)} is {row['state']}: {said}.")
+    for (_, note), row in notes.items():
+        Console().print(f"{in_words(row)} is {row['state']}: {note}.")
 
 
 def _answer(hand: Hand, asset: str, to: str) -> ReleaseAnswer:

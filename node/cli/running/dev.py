@@ -361,8 +361,8 @@ def say_real_stores(out: Console, project: Any) -> bool:
     if not stored:
         return False
     out.print("If the trial materializes these assets, their data replace the real data of the project:")
-    for each in stored:
-        out.print(f"  {each['asset']}: stored by {each['stored_by']}")
+    for asset in stored:
+        out.print(f"  {asset['asset']}: stored by {asset['stored_by']}")
     out.print(
         "  To prevent that, end this command. Then select other assets, or configure a store for the trial."
     )
@@ -389,8 +389,8 @@ def _say_project(out: Console, project: Any) -> None:
             "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then."
         )
     loose = [each for each in assets if each["unbound"]]
-    for each in loose:
-        out.print(f"  {each['asset']}: {each['unbound']}")
+    for asset in loose:
+        out.print(f"  {asset['asset']}: {asset['unbound']}")
     if loose:
         out.print(
             "  Their records have no content hash. docs/stores.md says how an asset names the place of its data, such"
@@ -426,10 +426,10 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
         ),
         "No asset was materialized.",
     )
-    for each in run["outcomes"]:
-        if each["message"]:
-            first, *more = each["message"].splitlines()
-            out.print(f"{', '.join(each['assets']) or each['step']}: {first}")
+    for outcome in run["outcomes"]:
+        if outcome["message"]:
+            first, *more = outcome["message"].splitlines()
+            out.print(f"{', '.join(outcome['assets']) or outcome['step']}: {first}")
             for line in more:
                 out.print(line)
     if run["first_made_s"] is not None:

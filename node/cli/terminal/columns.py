@@ -45,7 +45,7 @@ def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
 def _narrow(widths: list[int], least: list[int], group: list[int], room: int) -> None:
     """Make the widest columns of a group narrower until the group fits."""
     excess = sum(widths[each] + _GAP for each in group) - _GAP - room
-    for index in sorted(group, key=lambda each: -widths[each]):
+    for index in sorted(group, key=lambda column: -widths[column]):
         taken = min(max(excess, 0), widths[index] - least[index])
         widths[index] -= taken
         excess -= taken

@@ -180,8 +180,8 @@ def _flags_take_no_value(command: Any) -> None:
     for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
             parameter.metavar = ""
-    for each in getattr(command, "commands", {}).values():
-        _flags_take_no_value(each)
+    for subcommand in getattr(command, "commands", {}).values():
+        _flags_take_no_value(subcommand)
 
 
 def _in_each(command: Callable[P, None]) -> Callable[P, None]:

@@ -26,12 +26,12 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
     every = list(found.values())
     chosen, out = present(every), Console()
     status, unanswered = OK, list[ComityError]()
-    for place, each in found.items():
-        if each not in chosen:
+    for place, belonging in found.items():
+        if belonging not in chosen:
             continue
-        out.print(f"== {label(each, every)} ==")
+        out.print(f"== {label(belonging, every)} ==")
         try:
-            command(each.coalition or each.name)
+            command(belonging.coalition or belonging.name)
         except NotFoundError as exc:
             unanswered.append(exc)
             out.print("This coalition has no record of it.")

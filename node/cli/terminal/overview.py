@@ -103,7 +103,7 @@ def meant_by(word: str, commands: Collection[str]) -> list[str]:
     known: dict[str, list[str]] = {}
     for words, meant in _MEANT.items():
         known |= {each: list(meant) for each in words.split()}
-    for each in commands:
-        known.setdefault(each.rpartition(" ")[2], []).append(each)
+    for command in commands:
+        known.setdefault(command.rpartition(" ")[2], []).append(command)
     near = get_close_matches(word.lower(), known, n=1, cutoff=0.7)
     return [f"comity {each}" for each in known[near[0]]] if near else []

@@ -46,12 +46,12 @@ def own_name(asset: str, own: str) -> str:
     return asset if "." in first or "*" in first else name
 
 
-def term(said: Term) -> str:
+def term(form: Term) -> str:
     """Return a cause, a need or an obligation of an answer as text for people."""
     from comity.node.client.forms import TermForm
     from comity.node.messages.sentences import spelled
 
-    return spelled(TermForm(said["code"], said["parameters"], said["rule"], said["message"]))
+    return spelled(TermForm(form["code"], form["parameters"], form["rule"], form["message"]))
 
 
 def statement_said(row: CodeStatement) -> str:

@@ -29,7 +29,7 @@ _TEXT: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 def forecast(code: str, dialect: str) -> SqlSources:
     """The sources in the query of a model, compiled or with Jinja."""
     plain = _TABLE.sub(_as_table, _SILENT.sub(" ", code))
-    sql = _NAME.sub(lambda found: f"{found[1]}{UNNAMED}{found.start()}x", _BLOCK.sub(" ", plain))
+    sql = _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", _BLOCK.sub(" ", plain))
     sql = _MACRO.sub(_as_call, sql)
     found = sql_sources(sql, dialect)
     if found.is_read or sql != plain:

@@ -91,16 +91,16 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     if not forms:
         return _nothing_to_decide(core, form)
     core.require_signing()
-    for each in forms:
-        _require_member(each)
+    for coalition in forms:
+        _require_member(coalition)
     parts = drafts_of(forms, defaults)
     if form.follows:
         note_second(core, form, parts)
     filed = _filed(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
     if not any(answers.pursuit_of(*each).is_waiting() for each in filed):
-        for each, intent in filed:
-            filing.ask_if_lapsed(each, intent, form.context)
+        for coalition, intent in filed:
+            filing.ask_if_lapsed(coalition, intent, form.context)
     return answer(*filed[0])
 
 
@@ -130,8 +130,8 @@ def _obligations_foreseen(core: Core, form: StepForm, defaults: Defaults) -> Ite
     """The obligations that this organization's own votes on a step would have now."""
     for part in drafted(core, form, defaults):
         judged = judge(case_of(part.core, part.chosen.draft))
-        for each in () if isinstance(judged, Fault) else judged.classes:
-            yield from each.outcome.obligations
+        for judged_class in () if isinstance(judged, Fault) else judged.classes:
+            yield from judged_class.outcome.obligations
 
 
 def _filed(parts: Sequence[Part]) -> Linked:
@@ -139,17 +139,17 @@ def _filed(parts: Sequence[Part]) -> Linked:
     known = [(part, filing.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
     # New intents come first, so that a crash leaves no resumed intent with a link to nothing.
-    for part, resumed in sorted(known, key=lambda each: each[1] is not None):
+    for part, resumed in sorted(known, key=lambda pair: pair[1] is not None):
         filing.file_step(part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ())
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
 def withdraw_undecided(linked: Linked) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
-    for each, i in linked:
-        pursuit = each.requester.pursuit(i)
+    for coalition, i in linked:
+        pursuit = coalition.requester.pursuit(i)
         if pursuit is not None and pursuit.standing in UNDECIDED:
-            filing.withdraw(each, i)
+            filing.withdraw(coalition, i)
 
 
 def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
@@ -173,12 +173,12 @@ def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
 def _with_sealed(met: StepAnswer, decided: Sequence[meet.Decided]) -> StepAnswer:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
     outputs, inputs, step = set[str](), set[str](), list[Permitted]()
-    for each in decided:
-        intent, permit = each.pursuit.intent, each.pursuit.standing_permit
+    for decision in decided:
+        intent, permit = decision.pursuit.intent, decision.pursuit.standing_permit
         if permit is not None:
-            step.append((each.core, intent, permit))
-            outputs.update(one.group.asset for one in sealed_outputs(each.core, intent.body, permit.body))
-            read = inputs_permitted(each.core, intent, permitted_classes(intent.body, permit.body.claims))
+            step.append((decision.core, intent, permit))
+            outputs.update(one.group.asset for one in sealed_outputs(decision.core, intent.body, permit.body))
+            read = inputs_permitted(decision.core, intent, permitted_classes(intent.body, permit.body.claims))
             inputs.update(made.body.asset for holder, made in read if is_sealed(holder, made))
     return replace(
         met, sealed=sorted(outputs), sealed_inputs=sorted(inputs), salted=sorted(salted_outputs(step))
@@ -192,8 +192,8 @@ def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnsw
         withdraw_undecided([(each.core, each.pursuit.intent.id) for each in decided])
     if met.outcome not in answers.PERMITTED:
         return met
-    for each, claims in meet.narrower_claims(decided, met.outputs):
-        each.core.request(Narrowed(each.pursuit.intent.id, claims))
+    for decision, claims in meet.narrower_claims(decided, met.outputs):
+        decision.core.request(Narrowed(decision.pursuit.intent.id, claims))
     permits = [each.pursuit.permit for each in decided if each.pursuit.permit is not None]
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
@@ -201,10 +201,10 @@ def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnsw
 def _inputs_verified(decided: Sequence[meet.Decided]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, made = set[str](), set[str](), set[str]()
-    for each in decided:
-        intent = each.pursuit.intent
-        named.update(each.answer.governed_inputs or ())
-        crossed.update(slot[1] for slots in crossed_by(each.core, intent.id).values() for slot in slots)
+    for decision in decided:
+        intent = decision.pursuit.intent
+        named.update(decision.answer.governed_inputs or ())
+        crossed.update(slot[1] for slots in crossed_by(decision.core, intent.id).values() for slot in slots)
         made.update(group.asset for group in intent.body.classes)
     return sorted(named | (crossed - made))
 
@@ -216,13 +216,13 @@ def deciders_of(linked: Linked, asset: str) -> Linked:
         Refused: `governance_missing`: a coalition of the step is not open, so it could not record the work.
     """
     having: list[tuple[Core, bytes]] = []
-    for each, own in linked:
-        asked = each.holdings.get(own, Intent)
+    for coalition, own in linked:
+        asked = coalition.holdings.get(own, Intent)
         if asked is None and len(linked) > 1:
             message = "a coalition that decides on this step is not open, or does not have its intent"
             raise Refused("governance_missing", message, 503, "comity node doctor")
         if asked is not None and any(group.asset == asset for group in asked.body.classes):
-            having.append((each, own))
+            having.append((coalition, own))
     return having or linked[:1]
 
 

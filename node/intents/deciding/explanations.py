@@ -112,8 +112,8 @@ def explain_step(
 
     form = as_read = with_lists(core, form)
     cores = core.coalitions.with_copy(core)
-    for each in cores:
-        as_read = _as_read(each, as_read)
+    for coalition in cores:
+        as_read = _as_read(coalition, as_read)
     try:
         forms = shares(cores, as_read, defaults)
     except Refused as exc:
@@ -356,34 +356,34 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
     return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
-def _met(forms: Mapping[Core, StepForm], said: Sequence[ExplainAnswer]) -> ExplainAnswer:
+def _met(forms: Mapping[Core, StepForm], answers: Sequence[ExplainAnswer]) -> ExplainAnswer:
     """The meet of the explanations of a step's shares."""
-    if len(said) <= 1:
-        return said[0] if said else ExplainAnswer(outcome="ungoverned")
+    if len(answers) <= 1:
+        return answers[0] if answers else ExplainAnswer(outcome="ungoverned")
     asked = [
         frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs)
         for core, share in forms.items()
     ]
-    outputs = list(met_outputs(asked, [each.outputs for each in said]).values())
+    outputs = list(met_outputs(asked, [each.outputs for each in answers]).values())
     # Each coalition that defers needs one of its lifts.
-    lifts = [each.lifts[0] for each in said if each.lifts]
-    can_lift = bool(lifts) and all(each.lifts or each.outcome in PERMITTED for each in said)
-    lifted = met_outputs(asked, [each.lifted[0] if each.lifted else each.outputs for each in said])
+    lifts = [each.lifts[0] for each in answers if each.lifts]
+    can_lift = bool(lifts) and all(each.lifts or each.outcome in PERMITTED for each in answers)
+    lifted = met_outputs(asked, [each.lifted[0] if each.lifted else each.outputs for each in answers])
     return replace(
-        said[0],
+        answers[0],
         outcome=_outcome(
-            said, outputs, is_whole=len(outputs) == len(frozenset[tuple[str, str]]().union(*asked))
+            answers, outputs, is_whole=len(outputs) == len(frozenset[tuple[str, str]]().union(*asked))
         ),
         outputs=outputs,
-        causes=distinct(cause for each in said for cause in each.causes),
-        needs=distinct(need for each in said for need in each.needs),
+        causes=distinct(cause for each in answers for cause in each.causes),
+        needs=distinct(need for each in answers for need in each.needs),
         lifts=[distinct(need for lift in lifts for need in lift)] if can_lift else [],
         lifted=[list(lifted.values())] if can_lift else [],
         weights=list(
-            {weighed.asset: weighed for each in reversed(said) for weighed in each.weights}.values()
+            {weighed.asset: weighed for each in reversed(answers) for weighed in each.weights}.values()
         ),
-        inputs_supposed=sorted({name for each in said for name in each.inputs_supposed}),
-        warnings=distinct(warning for each in said for warning in each.warnings),
+        inputs_supposed=sorted({name for each in answers for name in each.inputs_supposed}),
+        warnings=distinct(warning for each in answers for warning in each.warnings),
     )
 
 
@@ -393,9 +393,9 @@ def _waiting(refusal: Refused, advice: str = "") -> ExplainAnswer:
 
 
 def _outcome(
-    said: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
+    answers: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
 ) -> StepOutcome:
-    outcomes = {each.outcome for each in said}
+    outcomes = {each.outcome for each in answers}
     if "held" in outcomes and "refuse" not in outcomes:
         return "held"
     if outputs:

@@ -100,8 +100,8 @@ def _met(decided: Sequence[Decided]) -> tuple[dict[Place, PermittedOutput], set[
     """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
     permitted = met_outputs([each.asked for each in decided], [each.answer.outputs for each in decided])
     waiting = {place for each in decided for place in each.open}
-    for each in decided:
-        refused = each.asked - each.open - places_of(each.answer.outputs)
+    for decision in decided:
+        refused = decision.asked - decision.open - places_of(decision.answer.outputs)
         waiting -= refused
     # An output needs the outputs that it is made from. Its coalition cannot know that another one has left one out.
     parents = _parents(decided)
@@ -122,9 +122,9 @@ def _parents(decided: Sequence[Decided]) -> dict[str, set[str]]:
     groups = [group for each in decided for group in each.pursuit.intent.body.classes]
     made = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
     parents: dict[str, set[str]] = {group.asset: set() for group in groups}
-    for each in decided:
-        intent = each.pursuit.intent
-        crossed = crossed_by(each.core, intent.id)
+    for decision in decided:
+        intent = decision.pursuit.intent
+        crossed = crossed_by(decision.core, intent.id)
         for group in intent.body.classes:
             slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
             parents[group.asset].update(intent.body.classes[i].asset for i in group.parents)
@@ -148,35 +148,35 @@ def _outcome(
     )
 
 
-def _leading(said: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
+def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
     """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
-    leading = [each for each in said if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
+    leading = [each for each in answers if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
     if outcome == "refuse":
-        leading = [each for each in said if each.outcome == "refuse"] or leading
-    return sorted(leading, key=lambda each: WITHDRAWN in each.causes) or said
+        leading = [each for each in answers if each.outcome == "refuse"] or leading
+    return sorted(leading, key=lambda answer: WITHDRAWN in answer.causes) or answers
 
 
-def _causes(said: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
+def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
     """The causes of the coalitions whose answers have led to an outcome."""
-    causes = distinct(cause for each in _leading(said, outcome) for cause in each.causes)
+    causes = distinct(cause for each in _leading(answers, outcome) for cause in each.causes)
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
     judged = [cause for cause in causes if cause != WITHDRAWN]
     if outcome != "refuse":
         return judged
-    if any(each.outcome == "refuse" for each in said):
+    if any(each.outcome == "refuse" for each in answers):
         return judged or causes
     # No coalition refuses, but their permits have nothing in common.
     return [*(judged or causes), cause_form(Cause(code="extent_empty"))]
 
 
-def _votes(said: Sequence[StepAnswer]) -> dict[str, str]:
+def _votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
     """For each member its lowest vote in any coalition. A missing vote is the lowest."""
 
     def rank(vote: str) -> int:
         return _VOTES.index(vote) if vote in _VOTES else -1
 
-    members = sorted({member for each in said for member in each.votes})
-    return {m: min((each.votes[m] for each in said if m in each.votes), key=rank) for m in members}
+    members = sorted({member for each in answers for member in each.votes})
+    return {m: min((each.votes[m] for each in answers if m in each.votes), key=rank) for m in members}
 
 
 def distinct(terms: Iterable[T]) -> list[T]:
@@ -207,8 +207,8 @@ def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
     """The meet of what several coalitions permit of one output; None if no column is left."""
     declared = next((each.columns for each in some if each.columns), list[str]())
     columns = declared
-    for each in some:
-        columns = each.allowed(columns)
+    for part in some:
+        columns = part.allowed(columns)
     if declared and not columns:
         return None
     is_all = all(each.all_columns and len(each.columns) in (0, len(columns)) for each in some)
@@ -250,10 +250,10 @@ def narrower_claims(
                 term for term in claim.obligations if "class" not in term.parameters or term.code in LISTS
             )
             obligations[asset] = union(obligations.get(asset, ()), shared)
-    for each, classes, claims in claimed:
+    for decision, classes, claims in claimed:
         narrower = tuple(_narrowed(claim, classes[claim.index], permitted, obligations) for claim in claims)
         if narrower != claims:
-            yield each, narrower
+            yield decision, narrower
 
 
 def _narrowed(

@@ -76,7 +76,7 @@ def _tickets(text: str) -> list[SignedRecord]:
 def _ticket_for(core: Core, text: str) -> SignedRecord | None:
     """The ticket for a coalition among those of a run, or else the first."""
     tickets = _tickets(text) if text else []
-    return min(tickets, key=lambda each: each.header.coalition != core.coalition, default=None)
+    return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
 
 
 def _signed_under(core: Core, text: str) -> bytes | None:
@@ -173,7 +173,9 @@ def _counterpart(core: Core, credential: bytes) -> bytes:
             422,
             f"give the same subject and key one: {_issuing(where, named)}",
         )
-    return max(same, key=lambda each: (each.header.at, each.header.number, each.id)).id
+    return max(
+        same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
+    ).id
 
 
 def _issuing(core: Core, like: VerifiedRecord[Credential]) -> str:

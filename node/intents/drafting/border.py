@@ -206,7 +206,10 @@ def _is_of_partner(core: Core, asset: str) -> bool:
 
 def _joined(alike: list[_Data]) -> Iterator[_Data]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
-    alike, most = sorted(alike, key=lambda each: each.slots), VOUCHED_MAX if alike[0].vouched else len(alike)
+    alike, most = (
+        sorted(alike, key=lambda batch: batch.slots),
+        VOUCHED_MAX if alike[0].vouched else len(alike),
+    )
     for some in (alike[at : at + most] for at in range(0, len(alike), most)):
         versions = tuple(sorted(i for each in some for i in each.versions))
         yield replace(some[0], slots=tuple(each.slots[0] for each in some), versions=versions)
@@ -245,10 +248,10 @@ def _examiner(core: Core) -> Examiner:
 
 def _vouchable(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
-    for each in data:
-        for lower in core.coalitions.beside(core) if each.vouched is not None else ():
-            if each.vouched is not None and lower.coalition == each.vouched.coalition:
-                crossing = ToVouch(each.versions, each.vouched.state, asset, purpose)
+    for batch in data:
+        for lower in core.coalitions.beside(core) if batch.vouched is not None else ():
+            if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
+                crossing = ToVouch(batch.versions, batch.vouched.state, asset, purpose)
                 if (objection := _examiner(lower).objection(crossing, core.coalition)) is None:
                     yield crossing.entry(core.coalition)
                 else:
@@ -374,12 +377,12 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
 def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
     below = {each.coalition: each for each in carried_from(core)}
-    for each, said in ((each, each.vouched) for each in data if each.vouched is not None):
+    for batch, vouched in ((each, each.vouched) for each in data if each.vouched is not None):
         lower, inherited_from = (
-            below[said.coalition],
-            None if governance_in(core).governs(asset) else each.state,
+            below[vouched.coalition],
+            None if governance_in(core).governs(asset) else batch.state,
         )
-        if seals(lower, each.slots[0][1], said.state) and not seals(core, asset, inherited_from):
+        if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
             raise Refused(
                 "crossing_not_possible",
                 f"{asset} is derived from data that {lower.name} seals, and {core.name} does not seal it",
@@ -390,11 +393,11 @@ def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:
 
 def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequence[_Data]) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
-    for each in (
+    for batch in (
         each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
     ):
         held: dict[Core, list[bytes]] = {}
-        versions = [found for slot in each.slots for found in core.coalitions.versions_in(slot)]
+        versions = [found for slot in batch.slots for found in core.coalitions.versions_in(slot)]
         for holder, made in versions:
             held.setdefault(holder, []).append(made.id)
         asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]

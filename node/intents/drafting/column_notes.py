@@ -157,7 +157,7 @@ def _notes(
     asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes], copies: Sequence[ColumnCopy]
 ) -> tuple[ColumnNote, ...]:
     found: list[ColumnNote] = []
-    for form in sorted(forms, key=lambda each: each.name):
+    for form in sorted(forms, key=lambda form: form.name):
         name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
         sources = {each for each in map(column_spelled, form.sources) if column_key(each) != column_key(name)}

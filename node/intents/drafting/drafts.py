@@ -373,9 +373,9 @@ def _origins(core: Core, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _
         return {}
     made = set(assets_made(core, form).values())
     versions: dict[str, list[bytes]] = {}
-    for each in inputs:
-        record = core.holdings.get(each, Actuation)
-        versions.setdefault(record.body.asset if record is not None else "", []).append(each)
+    for version in inputs:
+        record = core.holdings.get(version, Actuation)
+        versions.setdefault(record.body.asset if record is not None else "", []).append(version)
     origins: dict[str, _Origins] = {}
     for output in naming:
         asset = asset_id(core, output.asset)

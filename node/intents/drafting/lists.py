@@ -76,18 +76,18 @@ def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
 def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, Written]]]:
     """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
     policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, Written]]]()
-    for each in obligations_of(policy.rules, PolicyNames.of(policy, None)):
-        name = each.obligation.parameters.get("list")
-        if each.obligation.code in LISTS and each.entry is not None and isinstance(name, str):
-            found.setdefault(each.entry[1].pattern, []).append((each.obligation, each.written))
+    for demand in obligations_of(policy.rules, PolicyNames.of(policy, None)):
+        name = demand.obligation.parameters.get("list")
+        if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):
+            found.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
     return found
 
 
 def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, VerifiedRecord[Actuation]] | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
     asset, found = asset_id(core, name), dict[str, tuple[Core, VerifiedRecord[Actuation]]]()
-    for holder, each in together(core, intent):
-        asked = holder.holdings.get(each, Intent)
+    for holder, intent_id in together(core, intent):
+        asked = holder.holdings.get(intent_id, Intent)
         for made in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
             if made.body.asset == asset:
                 found[made.body.partition] = holder, made

@@ -100,11 +100,11 @@ def lacking_inputs(
     """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
     slots = list(slots)
     lacking: dict[tuple[str, str], None] = {}
-    for each in core.coalitions.present():
-        for asset, partition in missing_inputs(each, slots, realm, kept):
+    for coalition in core.coalitions.present():
+        for asset, partition in missing_inputs(coalition, slots, realm, kept):
             version = newest_version(core.coalitions, asset, partition, realm)
-            is_others = each.holdings.epoch.writer_of(asset) not in (None, each.identity.member)
-            if version is None or each in version.records or is_others:
+            is_others = coalition.holdings.epoch.writer_of(asset) not in (None, coalition.identity.member)
+            if version is None or coalition in version.records or is_others:
                 lacking[asset, partition] = None
     return list(lacking)
 

@@ -112,7 +112,7 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
         granted = foreseen(core, share.context)
         for way in ways:
             said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted)
-            outcomes[way] = min(outcomes[way], said, key=lambda each: _RISING.index(each.outcome))
+            outcomes[way] = min(outcomes[way], said, key=lambda trial: _RISING.index(trial.outcome))
     return _choice(ways, outcomes)
 
 

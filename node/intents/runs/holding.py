@@ -156,15 +156,15 @@ def withdraw_unwanted(core: Core, whose: frozenset[str], intents: frozenset[str]
     heir_of = {intent: other for other in held_runs(core) for intent in _intents(other.steps)}
     withdrawn: list[str] = []
     for intent in sorted(intents):
-        for each, own in together(core, bytes.fromhex(intent)):
-            pursuit, row = each.requester.pursuit(own), each.store.intent(own)
+        for coalition, own in together(core, bytes.fromhex(intent)):
+            pursuit, row = coalition.requester.pursuit(own), coalition.store.intent(own)
             if pursuit is None or row is None or pursuit.standing not in UNDECIDED or row.run not in whose:
                 continue
             heir = heir_of.get(intent)
             if heir is not None:
-                each.store.save_intent(replace(row, run=heir.origin))
+                coalition.store.save_intent(replace(row, run=heir.origin))
             else:
-                withdraw(each, own)
+                withdraw(coalition, own)
                 withdrawn.append(own.hex())
     return withdrawn
 
@@ -193,7 +193,7 @@ def withdraw_overtaken(core: Core) -> list[bytes]:
     return withdrawn
 
 
-def _sameness(form: LaunchForm, said: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
+def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
     """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
 
     The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
@@ -202,14 +202,14 @@ def _sameness(form: LaunchForm, said: list[tuple[LaunchedStep, StepAnswer]]) -> 
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]] for u in (*form.steps, *form.later)
     ]
     read = [[i.asset, i.partition] for u in form.steps for i in u.inputs]
-    waits = [[unit.step, each.intent] for unit, each in said if each.outcome in UNSETTLED]
+    waits = [[unit.step, each.intent] for unit, each in answers if each.outcome in UNSETTLED]
     whose = [form.job, form.code, form.configuration, form.purpose, form.credential, form.ticket]
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
 
-def _step(core: Core, unit: LaunchedStep, said: StepAnswer, realm: str) -> HeldStep:
-    if said.intent:
-        return HeldStep(unit.step, said.intent)
+def _step(core: Core, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
+    if answer.intent:
+        return HeldStep(unit.step, answer.intent)
     slots: dict[str, list[str]] = {}
     for output in unit.outputs:
         slots.setdefault(f"{core.identity.member}/{output.asset}", []).append(output.partition)
@@ -220,7 +220,7 @@ def _step(core: Core, unit: LaunchedStep, said: StepAnswer, realm: str) -> HeldS
     read = ((each.asset, each.partition) for each in unit.inputs)
     lacks = lacking_inputs(core, read, realm, columns_made(core, unit.outputs))
     return HeldStep(
-        unit.step, "", assets, said.outcome, said.causes, lacks[:LACKING_MAX], realm, unit.purpose
+        unit.step, "", assets, answer.outcome, answer.causes, lacks[:LACKING_MAX], realm, unit.purpose
     )
 
 
@@ -251,7 +251,7 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 
-def at_launch(core: Core, said: StepAnswer, *, has_device: bool) -> StepAnswer:
+def at_launch(core: Core, answer: StepAnswer, *, has_device: bool) -> StepAnswer:
     """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
 
     def step_can_meet(need: TermForm) -> bool:
@@ -259,9 +259,9 @@ def at_launch(core: Core, said: StepAnswer, *, has_device: bool) -> StepAnswer:
             return any(map(is_challenged, core.coalitions))
         return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
 
-    goes_on = said.outcome == "defer" and said.needs and all(map(step_can_meet, said.needs))
+    goes_on = answer.outcome == "defer" and answer.needs and all(map(step_can_meet, answer.needs))
     # The step resumes the intent, with its approvals.
-    return replace(UNGOVERNED, intent=said.intent) if goes_on else said
+    return replace(UNGOVERNED, intent=answer.intent) if goes_on else answer
 
 
 def _is_lost(core: Core, step: HeldStep) -> bool:
@@ -314,14 +314,14 @@ def withdraw_replaced(core: Core, form: StepForm, intent: str) -> None:
     if not intent or not form.run:
         return
     run, older = run_of(form), set[str]()
-    for each, own in together(core, bytes.fromhex(intent)):
-        newer = each.holdings.get(own, Intent)
-        for row in each.store.intents(run=run, step=form.step):
+    for coalition, own in together(core, bytes.fromhex(intent)):
+        newer = coalition.holdings.get(own, Intent)
+        for row in coalition.store.intents(run=run, step=form.step):
             old = (
-                each.holdings.get(row.intent, Intent)
+                coalition.holdings.get(row.intent, Intent)
                 if row.intent != own and row.status in UNDECIDED
                 else None
             )
             if old is not None and newer is not None and is_same_work(old, newer, by_generation=False):
-                older.add(together(each, old.id)[0][1].hex())
+                older.add(together(coalition, old.id)[0][1].hex())
     withdraw_unwanted(core, frozenset((run,)), frozenset(older))

@@ -192,12 +192,12 @@ def note_refusals(
     repeats: RefusedRepeats,
 ) -> None:
     """Remember the refused steps of a run that nobody started by hand."""
-    for unit, said in answers:
-        if form.recurring and said.outcome == "refuse" and said.intent:
+    for unit, decision in answers:
+        if form.recurring and decision.outcome == "refuse" and decision.intent:
             parts = drafted(core, step_form(form, unit), defaults)
             for first in parts[:1]:
                 repeats.note(
-                    first.chosen.draft.dedup, bytes.fromhex(said.intent), core.clock.now(), _basis(parts)
+                    first.chosen.draft.dedup, bytes.fromhex(decision.intent), core.clock.now(), _basis(parts)
                 )
 
 
@@ -222,10 +222,10 @@ def standing_of(core: Core, run: str) -> RunStanding:
     if held is not None:
         return held
     steps: dict[str, StepAnswer] = {}
-    for each in core.coalitions:
-        for row in each.store.intents(run=run):
-            if row.step not in steps and each.requester.pursuit(row.intent) is not None:
-                steps[row.step] = answer(each, row.intent)
+    for coalition in core.coalitions:
+        for row in coalition.store.intents(run=run):
+            if row.step not in steps and coalition.requester.pursuit(row.intent) is not None:
+                steps[row.step] = answer(coalition, row.intent)
     if not steps:
         return RunStanding(run, "unknown")
     waits = any(said.outcome in UNSETTLED for said in steps.values())

@@ -271,14 +271,14 @@ def _judged(
         common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
     reads_governed = is_governed(core, replace(form, outputs=[]))
     found: dict[str, list[Seen]] = {}
-    for group, each in zip(case.intent.body.classes, judgement.classes, strict=True):
-        restrictions = union(each.state.restrictions, each.outcome.obligations)
-        state = encode(msgspec.structs.replace(each.state, restrictions=restrictions))
+    for group, judged_class in zip(case.intent.body.classes, judgement.classes, strict=True):
+        restrictions = union(judged_class.state.restrictions, judged_class.outcome.obligations)
+        state = encode(msgspec.structs.replace(judged_class.state, restrictions=restrictions))
         covered = reads_governed or case.governance.governs(group.asset)
-        reasons = [*_reasons(core, case, group, each.outcome), *common] or [
+        reasons = [*_reasons(core, case, group, judged_class.outcome), *common] or [
             Seen("execute" if covered else UNGOVERNED, TermForm(""))
         ]
-        unclassed = _unclassed(case, group, each)
+        unclassed = _unclassed(case, group, judged_class)
         found[group.asset] = [
             msgspec.structs.replace(seen, state=state, unclassed=unclassed) for seen in reasons
         ]
@@ -296,19 +296,19 @@ def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str
     ]
 
 
-def _reasons(core: Core, case: Case, group: ItemClass, said: Outcome) -> Iterator[Seen]:
-    if said.mode is Mode.EXECUTE:
+def _reasons(core: Core, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:
+    if class_outcome.mode is Mode.EXECUTE:
         return
-    needs = [need_form(need) for need in said.needs]
+    needs = [need_form(need) for need in class_outcome.needs]
     sentences = core.sentences()
-    for mode, cause in causes_by_mode(core, said.causes):
+    for mode, cause in causes_by_mode(core, class_outcome.causes):
         # A rule that restricts goes on doing so when nothing else stops the step.
-        outcome = said.mode if mode is Mode.EXECUTE else mode
+        outcome = class_outcome.mode if mode is Mode.EXECUTE else mode
         yield Seen(outcome.value, cause_form(cause, sentences), needs)
-    if not said.causes:
-        yield Seen(said.mode.value, TermForm(said.mode), needs)
-    doubts = row_counts(case, group, said.obligations)
-    for number, obligation in enumerate(said.obligations):
+    if not class_outcome.causes:
+        yield Seen(class_outcome.mode.value, TermForm(class_outcome.mode), needs)
+    doubts = row_counts(case, group, class_outcome.obligations)
+    for number, obligation in enumerate(class_outcome.obligations):
         term = obligation_form(obligation)
         message = "; ".join((with_counting(term), *(doubts if not number else ())))
         yield Seen(Mode.RESTRICT.value, replace(term, message=message))

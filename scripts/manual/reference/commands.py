@@ -69,8 +69,8 @@ def _section(name: str, command: Any, level: str) -> Iterator[str]:
     yield f"{level} {name}"
     yield from map(_text, command.help.split("\n\n"))
     if hasattr(command, "commands"):
-        for word, each in command.commands.items():
-            yield from _section(f"{name} {word}", each, f"{level}#")
+        for word, subcommand in command.commands.items():
+            yield from _section(f"{name} {word}", subcommand, f"{level}#")
         return
     usage = [_usage(each) for each in command.params if each.required or _is_argument(each)]
     yield f"```text\n{' '.join([name, '[OPTIONS]', *usage])}\n```"
@@ -136,7 +136,7 @@ def _unmarked(text: str) -> str:
 
 def _coded(text: str) -> str:
     """A text of the help with its options and variables as code."""
-    return _OPTION.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], _unmarked(text))
+    return _OPTION.sub(lambda match: f"`{match[1]}`" if match[1] else match[0], _unmarked(text))
 
 
 def _text(paragraph: str) -> str:

@@ -67,10 +67,12 @@ def _module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[
     module = importlib.import_module(name)
     values = {each: getattr(module, each) for each in names or module.__all__}
     called = [each for each, value in values.items() if callable(value)]
-    for each in sorted(called, key=lambda each: (each[0].isupper(), _error_depth(values[each]), each)):
-        value, title = values[each], f"comity.{each}" if name == "comity" else each
+    for symbol in sorted(
+        called, key=lambda symbol: (symbol[0].isupper(), _error_depth(values[symbol]), symbol)
+    ):
+        value, title = values[symbol], f"comity.{symbol}" if name == "comity" else symbol
         # `comity.Step` and `comity.step` would have one anchor.
-        yield f"### `{title}`" + (" objects" if each != each.lower() and each.lower() in values else "")
+        yield f"### `{title}`" + (" objects" if symbol != symbol.lower() and symbol.lower() in values else "")
         if shown.setdefault(id(value), title) != title:
             yield f"The same as `{shown[id(value)]}`."
         elif isinstance(value, type):
@@ -111,9 +113,9 @@ def _class(title: str, kind: Any) -> Iterator[str]:
         properties = [(f"`{name}`", each.__doc__ or "") for name, each in members if not callable(each)]
         if properties:
             yield table(("property", "meaning"), properties)
-        for name, each in members:
-            if callable(each):
-                yield from (f"#### `{kind.__name__}.{name}`", *_function(name, each))
+        for name, attribute in members:
+            if callable(attribute):
+                yield from (f"#### `{kind.__name__}.{name}`", *_function(name, attribute))
 
 
 def _members(kind: type, names: Sequence[str] = ()) -> list[tuple[str, Any]]:
@@ -152,13 +154,13 @@ def _signature(name: str, function: Any, chars_max: int = 10_000) -> str:
     """A call with the types as the source spells them, and the values of the defaults."""
     signature = inspect.signature(function)
     parts: list[str] = []
-    for each in signature.parameters.values():
-        if each.name == "self" or each.name.startswith("_"):
+    for parameter in signature.parameters.values():
+        if parameter.name == "self" or parameter.name.startswith("_"):
             continue
-        if each.kind is each.KEYWORD_ONLY and "*" not in parts:
+        if parameter.kind is parameter.KEYWORD_ONLY and "*" not in parts:
             parts.append("*")
-        default = "" if each.default is each.empty else f" = {_value(each.default)}"
-        parts.append(f"{each.name}: {each.annotation}{default}")
+        default = "" if parameter.default is parameter.empty else f" = {_value(parameter.default)}"
+        parts.append(f"{parameter.name}: {parameter.annotation}{default}")
     gives = "" if isinstance(function, type) else f" -> {signature.return_annotation}"
     line = f"{name}({', '.join(parts)}){gives}"
     if len(line) <= chars_max:
@@ -189,9 +191,9 @@ def _docstring(text: str | None) -> Iterator[str]:
     """The blocks of a docstring. Its sections become tables."""
     text = inspect.cleandoc(text or "")
     start = 0
-    for found in _SECTION.finditer(text):
-        yield from (*_paragraphs(text[start : found.start()]), _section(found))
-        start = found.end()
+    for match in _SECTION.finditer(text):
+        yield from (*_paragraphs(text[start : match.start()]), _section(match))
+        start = match.end()
     yield from _paragraphs(text[start:])
 
 
@@ -205,10 +207,10 @@ def _paragraphs(text: str) -> Iterator[str]:
             yield "\n".join(map(prose, re.split(r"\n(?=- )", block)))
 
 
-def _section(found: re.Match[str]) -> str:
-    entries = re.split(r"\n(?=\S)", textwrap.dedent(found[2]).strip())
+def _section(match: re.Match[str]) -> str:
+    entries = re.split(r"\n(?=\S)", textwrap.dedent(match[2]).strip())
     rows = [(f"`{name}`", said) for name, _, said in (entry.partition(": ") for entry in entries)]
-    return table(_HEADERS[found[1]], rows)
+    return table(_HEADERS[match[1]], rows)
 
 
 # Keys in Dagster

@@ -18,13 +18,13 @@ and an empty string turns a feature off."""
 def page() -> str:
     """Return the page."""
     parts = [_INTRODUCTION]
-    for name, keys in groupby(settings(), lambda each: each.table):
+    for name, keys in groupby(settings(), lambda setting: setting.table):
         parts += [f"## `[{name}]`" if name else "## Top level"]
         parts += [table(("key", "type", "default", "description"), map(_row, keys))]
     return "\n\n".join([*parts, f"The table `[peers]` holds at most {PEERS_MAX} nodes."])
 
 
-def _row(each: Setting) -> tuple[str, ...]:
-    default = "required" if each.is_required else f"`{each.default}`" if each.default else "not set"
-    example = f" Example: `{each.example}`." if each.example else ""
-    return f"`{each.key}`", each.form, default, each.meaning + example
+def _row(setting: Setting) -> tuple[str, ...]:
+    default = "required" if setting.is_required else f"`{setting.default}`" if setting.default else "not set"
+    example = f" Example: `{setting.example}`." if setting.example else ""
+    return f"`{setting.key}`", setting.form, default, setting.meaning + example

@@ -118,7 +118,7 @@ class DuckDB(Engine):
 
     def without_labels(self, rows: str) -> dict[str, str]:
         kinds = self.columns(rows)
-        plain = {name: _ENUM.sub(lambda found: found[1] or "VARCHAR", kind) for name, kind in kinds.items()}
+        plain = {name: _ENUM.sub(lambda match: match[1] or "VARCHAR", kind) for name, kind in kinds.items()}
         return {name: kind for name, kind in plain.items() if kind != kinds[name]}
 
     def example(self, rows: str, column: str) -> Any:

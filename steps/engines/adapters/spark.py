@@ -113,7 +113,7 @@ class Spark(Engine):
         return tuple(map(self.folded, name))
 
     def literal(self, text: str) -> str:
-        return "'" + re.sub(r"[\\'$]", lambda found: f"\\u{ord(found[0]):04x}", text) + "'"
+        return "'" + re.sub(r"[\\'$]", lambda match: f"\\u{ord(match[0]):04x}", text) + "'"
 
     def folded(self, name: str) -> str:
         return name.lower()

@@ -284,7 +284,7 @@ class AssetFolder:
             self._finish(path)
             return True
 
-    def promote_copy(self, path: Path, found: VersionFile, sidecar: bytes) -> None:
+    def promote_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
         """Put a recorded version in place as a copy.
 
         The staged file with the same bytes stays for its writer, which may still be running.
@@ -294,8 +294,8 @@ class AssetFolder:
         """
         with _alone_at(path):
             made = generation_of(sidecar)
-            if made is None or made != _generation_at(path) or not _lies_at(path, found):
-                self.write(sidecar_of(self.write_beside(path, found.kept)), sidecar)
+            if made is None or made != _generation_at(path) or not _lies_at(path, file):
+                self.write(sidecar_of(self.write_beside(path, file.kept)), sidecar)
                 self._finish(path)
 
     def put_back(self, path: Path, digest: str) -> bool:
@@ -316,9 +316,9 @@ class AssetFolder:
                 if file is None or sidecar is None or file.digest != digest:
                     continue
                 self._keep(path)
-                for each in kept_versions(path):
-                    if each.name > version.name:
-                        _mark_of(each).touch(PRIVATE.file)
+                for other in kept_versions(path):
+                    if other.name > version.name:
+                        _mark_of(other).touch(PRIVATE.file)
                 _mark_of(version).unlink(missing_ok=True)
                 # Use the same steps as for a new version, so that the next process can finish them after a crash.
                 beside = self.write_beside(path, file.kept)
@@ -447,8 +447,8 @@ class AssetFolder:
         for rolled_back in (False, True):
             some = [each for each in known if is_rolled_back(each) is rolled_back]
             for old in some[: max(0, len(some) - self.versions)]:
-                for each in (old, sidecar_of(old), _mark_of(old)):
-                    each.unlink(missing_ok=True)
+                for file in (old, sidecar_of(old), _mark_of(old)):
+                    file.unlink(missing_ok=True)
 
 
 def sidecar_of(path: Path) -> Path:
@@ -510,9 +510,9 @@ def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
 def _staged(path: Path, ending: str) -> list[Path]:
     found: list[tuple[int, Path]] = []
     try:
-        for each in named_after(path, NEXT_FOLDER, ending):
+        for file in named_after(path, NEXT_FOLDER, ending):
             with contextlib.suppress(FileNotFoundError):
-                found.append((each.lstat().st_mtime_ns, each))
+                found.append((file.lstat().st_mtime_ns, file))
     except OSError as exc:
         raise FileError(f"{path.parent} cannot be read: {exc.strerror}") from exc
     return [beside for _, beside in sorted(found)]
@@ -574,12 +574,12 @@ def _sidecar_at(path: Path) -> bytes | None:
         return None
 
 
-def _lies_at(path: Path, found: VersionFile) -> bool:
+def _lies_at(path: Path, file: VersionFile) -> bool:
     """Whether a file has the same bytes as one that was read."""
-    if isinstance(found, ReadFile) and sealed_at(path) is None:
-        return holds(path, found.data)
+    if isinstance(file, ReadFile) and sealed_at(path) is None:
+        return holds(path, file.data)
     there = _readable(path)
-    return there is not None and there.digest == found.digest
+    return there is not None and there.digest == file.digest
 
 
 def kept_versions(path: Path) -> list[Path]:

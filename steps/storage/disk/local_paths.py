@@ -74,12 +74,12 @@ def require_room(path: Path) -> None:
     """
     from comity.steps.storage.disk.asset_folder import sidecar_of
 
-    for each in (path, sidecar_of(path)):
-        if os.path.isdir(each) and not os.path.islink(each):  # noqa: PTH112, PTH114  # raise nothing
-            raise ConfigError(f"{each} is a folder, and a file belongs there: move it away")
-        if _is_special(each):
+    for place in (path, sidecar_of(path)):
+        if os.path.isdir(place) and not os.path.islink(place):  # noqa: PTH112, PTH114  # raise nothing
+            raise ConfigError(f"{place} is a folder, and a file belongs there: move it away")
+        if _is_special(place):
             raise ConfigError(
-                f"{each} is a device or a pipe, and would be replaced by a file: name another place"
+                f"{place} is a device or a pipe, and would be replaced by a file: name another place"
             )
     folder = next(each for each in path.absolute().parents if os.path.isdir(each))  # noqa: PTH112  # raises nothing
     if not os.access(folder, os.W_OK | os.X_OK):

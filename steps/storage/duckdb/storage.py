@@ -348,7 +348,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             versions = [each for each in _versions(connection, slot) if each.number]
             later_first = versions[::-1]
             # Several versions can have the same rows: prefer one that was not rolled back.
-            for version in sorted(later_first, key=lambda each: each.rolled_back):
+            for version in sorted(later_first, key=lambda version: version.rolled_back):
                 if version.digest != digest or not version.sidecar:
                     continue
                 # A version whose table was dropped or changed since cannot be put back.

@@ -358,10 +358,10 @@ def _forget(connection: Connection, slot: Slot, kept: int) -> None:
     versions = [each for each in versions_of(connection, slot, vouched=False) if each.number]
     before = [each for each in versions if not each.rolled_back][:-1]
     for some in (before, [each for each in versions if each.rolled_back]):
-        for each in some[: max(0, len(some) - kept)]:
+        for version in some[: max(0, len(some) - kept)]:
             # It is also still staged if its writer was killed and another process has put it in place.
-            for number in (each.number, 0):
-                take_away(connection, each.name, number)
+            for number in (version.number, 0):
+                take_away(connection, version.name, number)
 
 
 def take_away(connection: Connection, name: str, number: int = 0) -> None:
@@ -382,8 +382,8 @@ def sweep(connection: Connection, slot: Slot, name: str, staged_before_ms: int) 
         slot.partition,
         staged_before_ms,
     )
-    for (found,) in old:
-        take_away(connection, str(found))
+    for (old_name,) in old:
+        take_away(connection, str(old_name))
 
 
 def show(connection: Connection, slot: Slot) -> None:

@@ -95,8 +95,8 @@ class BucketExchange:
             _send(files, f"{folder}/{digest}", data)
             files.pipe_file(pointer, sidecar)
             with contextlib.suppress(Exception):
-                for each in filter(_DIGEST.fullmatch, sorted(old)):
-                    files.rm_file(f"{folder}/{each}")
+                for old_digest in filter(_DIGEST.fullmatch, sorted(old)):
+                    files.rm_file(f"{folder}/{old_digest}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
         """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had.
@@ -150,9 +150,9 @@ class BucketExchange:
 
         with self._translated(f"the earlier versions of {self.where(name)} cannot be deleted"):
             files, root = self._opened()
-            for each, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
-                if not each.endswith(digest) and differs(each):
-                    files.rm_file(each)
+            for version_path, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
+                if not version_path.endswith(digest) and differs(version_path):
+                    files.rm_file(version_path)
         if is_s3(files):
             with self._translated(f"earlier object versions of {self.where(name)} may be left", REMEDY):
                 delete_versions(
@@ -286,8 +286,8 @@ def _texts(value: object) -> Iterator[str]:
         yield value
     elif isinstance(value, Mapping):
         entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
-        for each in entries.values():
-            yield from _texts(each)
+        for entry in entries.values():
+            yield from _texts(entry)
 
 
 def _send(files: Any, path: str, data: bytes | Written) -> None:

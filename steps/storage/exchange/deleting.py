@@ -36,10 +36,10 @@ def delete_copies(
     # A store that has lost its folder writes no copy of it.
     with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
         deleted = _delete_everywhere(shared, names, old)
-    for each in old:
+    for old_version in old:
         # The record says that no copy is left anywhere.
-        if shared.locations.keys() >= set(each.copied_to):
-            client.deleted(DeletionForm(each.actuation, "exchange", deleted[each]))
+        if shared.locations.keys() >= set(old_version.copied_to):
+            client.deleted(DeletionForm(old_version.actuation, "exchange", deleted[old_version]))
     if unseen := sorted({member for each in old for member in each.copied_to} - shared.locations.keys()):
         whom = ", ".join("all partners" if each == EVERYBODY else each for each in unseen)
         raise FileError(

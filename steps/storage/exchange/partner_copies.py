@@ -298,13 +298,13 @@ class PartnerCopies:
     def _note_path(self) -> Path:
         return self.own.parent / NEXT_FOLDER / f"{self.own.name}{_NOTE_ENDING}"
 
-    def _note(self, said: bytes | None) -> None:
+    def _note(self, note: bytes | None) -> None:
         path = self._note_path()
-        if said is None:
+        if note is None:
             with contextlib.suppress(OSError):
                 path.unlink()
             return
-        AssetFolder(self.own.parent, shared=False).write(path, said)
+        AssetFolder(self.own.parent, shared=False).write(path, note)
 
 
 def published_by(patterns: Sequence[str], name: str) -> str | None:

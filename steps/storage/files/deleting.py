@@ -96,14 +96,14 @@ def old_files(
     seen: set[tuple[str, str]] = set()
     for path in beside_sidecars(root):
         key = _key_at(path)
-        for each in of_slot.get(key[:2], ()) if key is not None else ():
-            seen.add(key_of(each.version)[:2])
-            if key == key_of(each.version):
-                each.paths.append(path)
-            each.doubt = each.doubt or _doubt(path, each)
-            result = results_folder(path) / each.version.digest
-            if result.is_file() and (*key_of(each.version)[:2], each.version.digest) not in waiting:
-                each.results.append(result)
+        for files in of_slot.get(key[:2], ()) if key is not None else ():
+            seen.add(key_of(files.version)[:2])
+            if key == key_of(files.version):
+                files.paths.append(path)
+            files.doubt = files.doubt or _doubt(path, files)
+            result = results_folder(path) / files.version.digest
+            if result.is_file() and (*key_of(files.version)[:2], files.version.digest) not in waiting:
+                files.results.append(result)
     return [each for slot in sorted(seen) for each in of_slot[slot]]
 
 

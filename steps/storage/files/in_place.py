@@ -108,9 +108,9 @@ class Sealer:
         with alone_in(path.parent):
             recorded = actuation_beside(path)
             results = results_folder(path).glob("[0-9a-f]" * 64)
-            for each in (path, *kept_versions(path), *results, *unfinished(path)):
+            for file in (path, *kept_versions(path), *results, *unfinished(path)):
                 with _noted(self.done):
-                    self._file(each, made, recorded if each == path else None)
+                    self._file(file, made, recorded if file == path else None)
 
     def _file(self, path: Path, made: Actuation, recorded: Actuation | None) -> None:
         if sealed_at(path) is not None:

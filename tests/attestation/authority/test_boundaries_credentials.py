@@ -37,9 +37,9 @@ def read(world: World, last: SignedRecord, *above: SignedRecord, t: int = START)
     return read_chain(last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t)
 
 
-def code_of(found: object) -> str:
-    assert isinstance(found, Finding)
-    return found.cause.code
+def code_of(finding: object) -> str:
+    assert isinstance(finding, Finding)
+    return finding.cause.code
 
 
 # Chains

@@ -75,7 +75,7 @@ def test_a_bundle_has_exactly_the_commits_that_chose_its_epochs() -> None:
         ((*bundle.records, *fourth), "record_foreign"),
         ((*bundle.records, late), "record_foreign"),
     ):
-        changed = replace(bundle, records=tuple(sorted(records, key=lambda each: each.id)))
+        changed = replace(bundle, records=tuple(sorted(records, key=lambda record: record.id)))
         with pytest.raises(VerificationError) as caught:
             verify_bundle(changed.encoded(), roots_of(world), ENGINES)
         assert caught.value.reason == reason

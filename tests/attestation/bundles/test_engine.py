@@ -47,7 +47,9 @@ def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
     edition: Edition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accepted, computed = engine_id(edition), set()
-    monkeypatch.setattr(engine_module, "engine_id", lambda each: computed.add(each) or engine_id(each))
+    monkeypatch.setattr(
+        engine_module, "engine_id", lambda edition: computed.add(edition) or engine_id(edition)
+    )
     assert engine_for([accepted], ENGINES) == (accepted, edition)
     assert computed == {edition}
 

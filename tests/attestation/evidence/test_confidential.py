@@ -33,12 +33,12 @@ def altered(evidence, **fields):
     return replace(evidence, quoted=msgspec.structs.replace(evidence.quoted, **fields))
 
 
-def holds(found, wanted):
+def holds(actual, wanted):
     start, _, words = wanted.partition(": ")
-    return found.partition(":")[0] == start and words in found
+    return actual.partition(":")[0] == start and words in actual
 
 
-@pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda each: each.kind)
+@pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda evidence: evidence.kind)
 def test_the_rules_of_every_kind(evidence):
     report = evidence.quoted.report
     assert outcome(evidence) == outcome(evidence, nonce=None) == "3"

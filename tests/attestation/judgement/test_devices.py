@@ -83,11 +83,11 @@ def appraised(
     return found
 
 
-def decided_by(found: EvidenceResult) -> tuple[int, str]:
-    line = min(found.lines, key=lambda each: each.tier)
-    assert line.tier == found.tier
-    assert bool(found.context_key) == (found.tier > 1)
-    return found.tier, line.check if found.tier < 3 else ""
+def decided_by(result: EvidenceResult) -> tuple[int, str]:
+    line = min(result.lines, key=lambda line: line.tier)
+    assert line.tier == result.tier
+    assert bool(result.context_key) == (result.tier > 1)
+    return result.tier, line.check if result.tier < 3 else ""
 
 
 @pytest.mark.parametrize(

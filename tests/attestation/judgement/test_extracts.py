@@ -40,5 +40,5 @@ def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -
     )
     made = north.actuate(permit_of(world, north.intent(groups=(EXTRACT,), run="promoted")))
     (of_input,) = judged(north.intent("reader", inputs=(made.id,), run="reader"))
-    for said in (of_parent, of_input):
-        assert [each.code for each in said.outcome.causes] == ["lineage_wrong"] * knows
+    for judgement in (of_parent, of_input):
+        assert [each.code for each in judgement.outcome.causes] == ["lineage_wrong"] * knows

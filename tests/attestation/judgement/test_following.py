@@ -63,8 +63,8 @@ class Clinic:
         self.runs += 1
         return self.world[groups[0].asset.partition("/")[0]].intent(groups=groups, run=str(self.runs))
 
-    def make(self, *said: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
-        intent = self.intent(output(*said, **more))
+    def make(self, *arguments: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
+        intent = self.intent(output(*arguments, **more))
         content = {} if has is None else {"content": Content(sha256(b""), 1, "text/csv", columns=tuple(has))}
         made = self.world[intent.header.member].actuate(permit_of(self.world, intent), **content)
         share(self.world, NORTH, INSTITUTE)
@@ -73,8 +73,8 @@ class Clinic:
     def judged(self, *groups: ItemClass) -> tuple[ClassJudgement, ...]:
         return next(iter(self.world.decide(self.intent(*groups)).votes.values())).body.judgements
 
-    def kept(self, *said: Any, **more: Any) -> list[str]:
-        group = output(*said, **more)
+    def kept(self, *arguments: Any, **more: Any) -> list[str]:
+        group = output(*arguments, **more)
         return kept(group, self.judged(group)[0])
 
     def case(self, group: ItemClass) -> Any:
@@ -340,6 +340,6 @@ def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None
     holdings = clinic.world[NORTH].holdings
     made = holdings.get(clinic.make("a", has=("work_email", "time")))
     stricter = policy_body(RULES, assets=(naming(entry("a", "outgoing"), *NAMES),))
-    for edition, found in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
+    for edition, columns in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
         bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
-        assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == found
+        assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == columns

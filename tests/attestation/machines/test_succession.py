@@ -39,8 +39,8 @@ def say(world: World, member: str, kind: str, ballot: int, epoch: bytes = X, **h
     return author.write(kind, body, START, **{"subject": (epoch,), **header})
 
 
-def ballots_of(world: World, *said: SignedRecord) -> Ballots:
-    world.tell(*said, only=(NORTH,))
+def ballots_of(world: World, *records: SignedRecord) -> Ballots:
+    world.tell(*records, only=(NORTH,))
     return world[NORTH].holdings.ballots
 
 
@@ -186,13 +186,13 @@ def spoken(world: World, names: Iterable[str], now: int) -> list[tuple[str, str]
     found: list[tuple[str, str]] = []
     machines = {name: machine(world, name) for name in names}
     signed = draft(world, NORTH, SOUTH, BOARD)
-    for each in machines.values():
-        each.take(signed)
+    for succession in machines.values():
+        succession.take(signed)
     busy = True
     while busy:
         busy = False
-        for name, each in machines.items():
-            said = each.due(now)
+        for name, succession in machines.items():
+            said = succession.due(now)
             if said is not None:
                 busy = True
                 found.append((name, said.header.kind))
@@ -300,8 +300,8 @@ def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_nam
     earlier = (key("an earlier key"), north.node.signer)
     mute, heard = Succession(renewed, north.holdings), Succession(renewed, north.holdings, earlier)
     turns = range(START, START + len(FOUR) * BALLOT_S)
-    for each in (mute, heard):
-        each.take(draft)
+    for machine in (mute, heard):
+        machine.take(draft)
     assert not any(mute.due(now) for now in turns)
     said = next(record for now in turns if (record := heard.due(now)) is not None)
     assert said.header.key == north.node.signer.key_id

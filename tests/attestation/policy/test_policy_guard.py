@@ -142,9 +142,9 @@ PIECES: Final = st.sampled_from(
 
 @given(st.lists(PIECES, max_size=120).map(" ".join) | st.text(max_size=200))
 def test_any_text_is_compiled_or_refused_with_a_reason(text: str) -> None:
-    for each in (text, RULE.format(text)):
+    for rules in (text, RULE.format(text)):
         with contextlib.suppress(DecodeError):
-            assert compile_rules(each).digest == hashlib.sha256(each.encode()).digest()
+            assert compile_rules(rules).digest == hashlib.sha256(rules.encode()).digest()
 
 
 def test_hostile_nesting_never_ends_the_interpreter() -> None:

@@ -81,12 +81,12 @@ def test_a_pattern_behind_a_wider_one(entries: tuple[str, ...], behind: list[int
 
 
 def test_an_entry_that_a_newcomer_would_come_to_is_not_said_to_apply_never() -> None:
-    for entries, said in (
+    for entries, message in (
         (("*/** data", "*/patients health"), "*/patients never applies: */** stands before it"),
         ((f"{NORTH}/** data", "*/patients health"), "*/patients applies to no member's asset: clinic-north"),
     ):
         (doubt,) = classification_doubts(policy(*entries), [NORTH])
-        assert doubt.message.startswith(said)
+        assert doubt.message.startswith(message)
 
 
 PARTS = st.sampled_from(("a", "b"))

@@ -43,7 +43,7 @@ def quoted(*texts: str) -> st.SearchStrategy[str]:
 
 
 def listed(texts: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
-    return st.lists(texts, min_size=1, max_size=3).map(lambda found: f"[{', '.join(found)}]")
+    return st.lists(texts, min_size=1, max_size=3).map(lambda elements: f"[{', '.join(elements)}]")
 
 
 WORDS = {

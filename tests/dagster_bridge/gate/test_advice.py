@@ -98,8 +98,8 @@ def refusals(node: FakeNode, folder: Path, projects: list[Project]) -> dict[Proj
     return said
 
 
-def advised(said: str, project: Project) -> set[Project]:
-    return {replace(project, **choice) for words, choice in ADVICE.items() if words in said}
+def advised(message: str, project: Project) -> set[Project]:
+    return {replace(project, **choice) for words, choice in ADVICE.items() if words in message}
 
 
 RETURNED = (
@@ -125,8 +125,8 @@ def test_all_advice_ends_with_the_asset(node: FakeNode, tmp_path: Path, permit: 
     left = STARTS
     while left:
         by_options = defaultdict(list)
-        for each in left:
-            by_options[each.writes, each.governed].append(each)
+        for variant in left:
+            by_options[variant.writes, variant.governed].append(variant)
         for projects in by_options.values():
             folder = tmp_path / str(len(said))
             folder.mkdir()

@@ -92,7 +92,7 @@ def run(member: Member, name: str) -> dg.ExecuteInProcessResult:
 
 
 def newest(member: Member) -> Any:
-    return member.reader().intent(max(member.reader().intents(), key=lambda each: each["at"])["intent"])
+    return member.reader().intent(max(member.reader().intents(), key=lambda intent: intent["at"])["intent"])
 
 
 def deciding(asked: Any) -> tuple[int, str]:
@@ -335,7 +335,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
     leaf.write_bytes(MadeTpm().identity()[0])
     secret.write_bytes(made_evidence.pem(ROOT.certificate) + made_evidence.pem(b"key", label=b"PRIVATE KEY"))
-    for words, said in (
+    for words, message in (
         (("publish", "--platform", DIGEST), "need --type"),
         (("publish", "--type", "snp"), "give --platform"),
         (("publish", "--type", "snp", "--platform", "ab"), "64 hex digits"),
@@ -350,7 +350,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
         (("endorse", "--type", "tdx", here.place / "next.toml"), "has no certificate"),
         (("endorse", "--type", "tpm2", secret), "has a private key"),
     ):
-        assert said in north.comity("reference", *words, status=2)["error"]["message"]
+        assert message in north.comity("reference", *words, status=2)["error"]["message"]
     assert north.records("home", *RECOGNISING) == []
 
 

@@ -231,8 +231,8 @@ def shapes(warehouse):
 
     def replicate(context):
         write()
-        for each in context.selected_asset_keys:
-            yield dg.MaterializeResult(asset_key=each, metadata={"stream_name": "public.shape"})
+        for key in context.selected_asset_keys:
+            yield dg.MaterializeResult(asset_key=key, metadata={"stream_name": "public.shape"})
 
     # `@sling_assets` gives such a definition.
     @dg.multi_asset(specs=[dg.AssetSpec(key, skippable=True)], can_subset=True)

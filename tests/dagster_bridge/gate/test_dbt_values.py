@@ -139,7 +139,7 @@ async def test_models_get_replaced_values_and_follow_the_list(
     require_no_trace(key, said, manifest.parents[1])
 
 
-def require_no_trace(key: bytes, said: str, project: Path) -> None:
+def require_no_trace(key: bytes, output: str, project: Path) -> None:
     """Check that dbt's files, the plans and the run's log have no key and no original value."""
     files = [
         *project.glob("target/**/*"),
@@ -147,6 +147,6 @@ def require_no_trace(key: bytes, said: str, project: Path) -> None:
         *Path(tempfile.gettempdir()).glob("comity-dbt-*/*"),
     ]
     assert any(each.name == "dbt.log" for each in files)
-    for text in (said.encode(), *(each.read_bytes() for each in files if each.is_file())):
+    for text in (output.encode(), *(each.read_bytes() for each in files if each.is_file())):
         for secret in (key, key.hex().encode(), b64encode(key), b"has asthma", b"1984-03-12", b"'01067'"):
             assert secret not in text

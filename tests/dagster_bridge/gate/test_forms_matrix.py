@@ -424,10 +424,10 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
         assert path.with_name(f"{path.name}.comity").exists()
     made = materialized(result)
     assert len(made) == len(bench.form.files)
-    for said in made.values():
-        assert (said["comity/content"], said["comity/columns_withheld"]) == ("bound", ["inst"])
+    for metadata in made.values():
+        assert (metadata["comity/content"], metadata["comity/columns_withheld"]) == ("bound", ["inst"])
         # Of a graph, the op that makes the asset is not the one that loads what it is made from.
-        loaded = {each["asset"] for each in said.get("comity/inputs", ())}
+        loaded = {each["asset"] for each in metadata.get("comity/inputs", ())}
         assert loaded == ({"clinic-north.example/patients"} if form is not graph_asset else set())
     assert {each.asset for each in node.reads} == {"patients"}
     # Each output's start is recorded before any function of the form runs; the ops of a graph go on under it.

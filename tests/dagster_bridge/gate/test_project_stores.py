@@ -171,9 +171,9 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     assert kept() == [(None, None, 5), (None, None, 6)]
     assert node.actuations[-1].columns == ["time"]
     # The rows of a table stay if the new ones do not fit into it.
-    for columns, said in ((("time", "inst"), "lacks 'day'"), ((), "lacks")):
+    for columns, message in ((("time", "inst"), "lacks 'day'"), ((), "lacks")):
         text, metadata = failure(run(*columns, decide=execute), "plain__people")
-        assert said in text
+        assert message in text
         assert metadata["comity/causes"][0]["code"] == "columns_changed"
     assert kept() == [(None, None, 5), (None, None, 6)]
     # A step lasts as long as its run, and must not hold its table.

@@ -183,8 +183,8 @@ def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: 
         return dg.asset(name=name)(lambda: new[[each for each in ALL if each in new]])
 
     result = materialize(node, *map(adding, GROWING), resources={"io_manager": manager})
-    for name, (*_, said) in GROWING.items():
-        assert not said or said in failure(result, name)[0]
+    for name, (*_, message) in GROWING.items():
+        assert not message or message in failure(result, name)[0]
     # A class ends with a column that the record does not name.
     recorded = {each.asset.partition("/")[2]: (each.rows, set(each.columns)) for each in node.actuations}
     assert recorded == dict.fromkeys(("fine", "dropped"), (2, set(ALL)))

@@ -137,8 +137,8 @@ async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.M
     async with street() as here:
         await here.start(Home(place / "node"))
         assert await in_thread(materialize)
-        for each in commands:
-            each.require_shown(await in_thread(typed, each.command))
+        for example in commands:
+            example.require_shown(await in_thread(typed, example.command))
     assert len(commands) == 9
 
 

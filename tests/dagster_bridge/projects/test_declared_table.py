@@ -108,7 +108,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
         "large/rows": (1, "not bound"),
     }
     why = {each["asset"]: each["why"] for each in report["left_out"]}
-    for asset, said in {
+    for asset, reason in {
         "listed/all": "'email'",
         "own/pseudonyms": "no look at a table confirms",
         "own/groups": "min_group_rows",
@@ -116,7 +116,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
         "own/stays": "no rows",
         "own/frame": "there are no data",
     }.items():
-        assert said in why[asset]
+        assert reason in why[asset]
     assert "permit=checked" in node.version("patients")["media_type"]
     again = adopted(node, file)
     assert (again["known"], again["adopted"]) == (5, [])

@@ -135,7 +135,7 @@ def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Def
 
 
 def test_a_selection_of_which_nothing_can_be_made_is_one_sentence(project: dg.Definitions) -> None:
-    for select, partition, *said in (
+    for select, partition, *phrases in (
         ("tirps", "", "'tirps' selects no asset", "trips"),
         ("key:tirps", "", "'key:tirps' selects no asset", "trips"),
         ("group:dayly", "", "group:daily"),
@@ -148,6 +148,6 @@ def test_a_selection_of_which_nothing_can_be_made_is_one_sentence(project: dg.De
     ):
         with pytest.raises(ProjectError) as raised:
             part(project, select, partition)
-        for words in said:
+        for words in phrases:
             assert words in str(raised.value)
         assert "\n" not in str(raised.value)

@@ -277,12 +277,12 @@ def wards() -> pd.DataFrame:
 defs = dg.Definitions([table, clinics, wards], jobs=[dg.define_asset_job("daily", selection="clinics")])
 """
     definitions = governed(node, tmp_path / "own", file=written(tmp_path / "v.py", text))
-    for words, said in (
+    for words, message in (
         ({"select": "key:clinics"}, "clinics: .* --partition south"),
         ({"job": "daily"}, "daily: .* --partition south"),
         ({"job": "daily", "partition": "west"}, "daily: it has no partition 'west'"),
     ):
-        with pytest.raises(ProjectError, match=said):
+        with pytest.raises(ProjectError, match=message):
             run_once(definitions, **words)
     for partition, made in (("", {"table"}), ("north", {"table", "clinics"}), ("1", {"table", "wards"})):
         once = run_once(definitions, select="*", partition=partition)

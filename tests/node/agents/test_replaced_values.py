@@ -64,12 +64,12 @@ def made(
     columns: Any,
     *inputs: str,
     subject: str = "",
-    said: Any = None,
+    say: Any = None,
     **changes: Any,
 ) -> dict[str, list[Any]]:
     """Make a version under its permit, as an IO manager does. Returns its columns."""
     form = member.form([OutputForm(asset, columns=list(columns))], *inputs, **changes)
-    client = PatientClient(member.bridge, 0.0, say=said)
+    client = PatientClient(member.bridge, 0.0, say=say)
     answer = client.submit_step(form)
     course = Course(client, form, answer)
     course.start(answer.outputs, has_read=False)
@@ -88,7 +88,7 @@ def refusal(*arguments: Any, **more: Any) -> str:
 
 def warning(*arguments: Any) -> str:
     said: list[str] = []
-    made(*arguments, said=said.append)
+    made(*arguments, say=said.append)
     return " ".join(said)
 
 

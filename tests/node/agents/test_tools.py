@@ -116,8 +116,8 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     ]
     assert [each["outcome"] for each in told] == ["restrict", "done", "restrict", "execute", "execute"]
     numbers: list[str] = []
-    for said in (listed, *told):
-        text = json.dumps(said)
+    for answer in (listed, *told):
+        text = json.dumps(answer)
         json.loads(text.replace('"age_s": ', '"age_s": -'), parse_int=numbers.append)
         assert "secret-ward" not in text
         assert "Ada" not in text
@@ -303,8 +303,8 @@ def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
     assert other.call("wait", request=said["request"])["code"] == "request_unknown"
     clinic.here.restart(clinic.member)
     clinic.officer.approve(waiting["intent"])
-    for each in (said, again):
-        assert clinic.agent.call("wait", request=each["request"])["rows"] == [[4100]]
+    for answer in (said, again):
+        assert clinic.agent.call("wait", request=answer["request"])["rows"] == [[4100]]
     # Otherwise `wait` would give rows that no limit counts.
     assert clinic.agent.call("wait", request=said["request"])["code"] == "request_over"
     assert cells(clinic.agent.call("query", sql="SELECT team FROM salaries")["rows"]) == [("north",)]

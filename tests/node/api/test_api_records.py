@@ -110,7 +110,7 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
         for record in (*file.epochs, *file.of_kind("node_certificate")):
             await submit_record(north, record)
         for house in (*houses.values(), fifth):
-            await house.until(lambda said: said["epoch"] == 1)
+            await house.until(lambda status: status["epoch"] == 1)
             assert (await house.meets(5))["quorum"] == 4
         await equip(fifth)
         assert (await submit(fifth, step("plain/a"))).outcome == "execute"
@@ -131,14 +131,14 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
         held = read_coalition(home.coalition)
         author = hand_of(home).organization(None, held.coalition)
         file = draft_successor(held, author, now(), cards=[card_of(newcomer)])
-        for each in (home, newcomer):
-            file = sign(file, each)
+        for signer in (home, newcomer):
+            file = sign(file, signer)
         join(file, newcomer)
         partner = await here.start(newcomer)
         for record in (*file.epochs, *file.of_kind("node_certificate")):
             await submit_record(north, record)
         for house in (north, partner):
-            await house.until(lambda said: said["epoch"] == 1)
+            await house.until(lambda status: status["epoch"] == 1)
             await house.meets(2)
         await equip(partner)
         answer = await submit(partner, step("plain/a", f"{NORTH}/released"))

@@ -168,7 +168,7 @@ async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) 
 
         # With its writer down a known head is enough, and so is the sidecar that lay beside the bytes.
         await houses[NORTH].end()
-        await institute.until(lambda said: said["reachable"] == 3)
+        await institute.until(lambda status: status["reachable"] == 3)
         explained = await institute.ask(lambda client: client.explain(form))
         assert [cause.code for cause in explained.causes] != ["input_without_lineage"]
         south = houses[SOUTH]
@@ -226,11 +226,11 @@ async def test_a_live_owner_that_is_down_is_named(place: Path) -> None:
         form = step("plain/x", f"{NORTH}/released", purpose="survival_study", wait_s=0.0)
         assert (await institute.ask(lambda client: client.explain(form))).outcome == "execute"
         await houses[NORTH].end()
-        await institute.until(lambda said: said["reachable"] == 3)
+        await institute.until(lambda status: status["reachable"] == 3)
         answer = await institute.ask(lambda client: client.explain(form))
         assert answer.outcome == "defer"
         assert [(c.code, c.parameters) for c in answer.causes] == [("owner_silent", {"member": NORTH})]
         await houses[SOUTH].end()
-        await institute.until(lambda said: said["reachable"] == 2)
+        await institute.until(lambda status: status["reachable"] == 2)
         answer = await institute.ask(lambda client: client.explain(form))
         assert (answer.outcome, answer.causes[-1].code) == ("held", "no_quorum")

@@ -81,8 +81,8 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
     roots = shutil.copy(m.south.home.roots, place / "known.toml")
     for house in (m.north, m.south):
         shutil.rmtree(house.home.path)
-    for each, count in ((folder, 14), (theirs, 1), (expired, 1)):
-        checked = comity("verify", each, "--roots", roots, "--json").json
+    for report_folder, count in ((folder, 14), (theirs, 1), (expired, 1)):
+        checked = comity("verify", report_folder, "--roots", roots, "--json").json
         assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
         assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
     # An auditor installs no extra.
@@ -179,7 +179,7 @@ async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: P
     (rules,) = folder.glob("policies/*.cedar")
     lines = (folder / "decisions.jsonl").read_text().splitlines(keepends=True)
     first = next(line for line in lines if '"outcome":"refuse"' in line)
-    for name, old, new, found in (
+    for name, old, new, message in (
         (
             "decisions.jsonl",
             '"outcome":"refuse"',
@@ -200,7 +200,7 @@ async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: P
         ("statement.json", '"coalition": "', '"coalition": "other ', "`coalition` in"),
         ("statement.json", '   "policies/policy-', '   "policies/policy-0', "`epochs` in"),
     ):
-        assert found in comity("verify", signed_again(folder, m.north, name, old, new), status=1).errors
+        assert message in comity("verify", signed_again(folder, m.north, name, old, new), status=1).errors
     (folder / "added.html").write_text("All is well.")
     assert comity("verify", folder, "--json").json["unlisted"] == ["added.html"]
     assert (
@@ -308,9 +308,9 @@ def test_partitions_with_other_columns_are_counted_once() -> None:
         here.found("own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };"))
         outputs = [OutputForm("patients", name, ["ward", name]) for name in "ab"]
         answer = member.step(outputs)
-        for rows, each in enumerate(outputs, 1):
-            start = member.bridge.start(StartForm(answer.intent, "patients", each.partition)).start
-            form = ActuationForm(answer.intent, start, "patients", "0" * 64, 1, "text/csv", each.partition)
+        for rows, output in enumerate(outputs, 1):
+            start = member.bridge.start(StartForm(answer.intent, "patients", output.partition)).start
+            form = ActuationForm(answer.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition)
             withheld = [WithheldForm("min_group_rows", "ward", 10 * rows)]
             member.bridge.actuate(replace(form, rows=rows, columns=["ward"], withheld=withheld))
         folder = member.home.with_name("report")

@@ -44,8 +44,8 @@ def commands() -> Iterator[tuple[tuple[str, ...], Any]]:
         if below is None:
             yield words, command
             return
-        for name, each in below.items():
-            yield from walk((*words, name), each)
+        for name, subcommand in below.items():
+            yield from walk((*words, name), subcommand)
 
     yield from walk((), typer.main.get_command(app))
 

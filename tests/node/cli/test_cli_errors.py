@@ -22,8 +22,8 @@ from houses import found, make_member
 from world import NORTH, SOUTH
 
 
-def error_of(said: Said) -> Any:
-    return said.json["error"]
+def error_of(result: Said) -> Any:
+    return result.json["error"]
 
 
 def test_errors_are_said_to_people_and_to_programs(place: Path) -> None:

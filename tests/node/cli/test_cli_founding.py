@@ -243,8 +243,8 @@ def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[st
         (("taxonomy", "check", place / "site/policy.toml"), "this is a policy, not a taxonomy"),
         (("verify", file, "--roots", file), "co.toml: this is a coalition file, not a roots file"),
     )
-    for command, said in words:
-        assert said in comity(*command, status=2).errors
+    for command, message in words:
+        assert message in comity(*command, status=2).errors
 
 
 # A failed command changes nothing

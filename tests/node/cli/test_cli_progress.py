@@ -137,7 +137,7 @@ async def test_a_command_that_waits_says_for_what_on_a_terminal_alone(place: Pat
     homes = found(place, (NORTH, SOUTH))
     async with inhabited(homes) as houses:
         await houses[SOUTH].end()
-        await houses[NORTH].until(lambda said: said["reachable"] == 1)
+        await houses[NORTH].until(lambda status: status["reachable"] == 1)
         home = homes[NORTH].path
         status, output, terminal = await trio.to_thread.run_sync(on_terminal, home)
         assert status == 1

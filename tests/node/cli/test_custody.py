@@ -75,10 +75,10 @@ def made(organization: Organization, name: str) -> tuple[StepAnswer, int]:
     return answer, actuation["generation"]
 
 
-def until(said: Any, wanted: Any) -> Any:
+def until(ask: Any, wanted: Any) -> Any:
     """Ask until the answer is as wanted."""
     wait = Wait(WITHIN_S)
-    while not wanted(found := said()):
+    while not wanted(found := ask()):
         wait.pause(found)
     return found
 
@@ -126,8 +126,8 @@ def test_a_node_that_was_lost_goes_on_from_a_backup_and_contradicts_nothing(
     again, generation = made(north, "plain/b")
     assert again.intent != begun.intent
     assert generation > 1
-    for each in (north, south):
-        status = in_reach(each)
+    for organization in (north, south):
+        status = in_reach(organization)
         assert not any(member["misbehaviour"]["count"] for member in status["members"])
     # It votes, and its vote counts.
     coalition[BOARD].kill()
@@ -212,13 +212,16 @@ def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(shared: dict[st
     assert "The votes of your node do not count from then on" in " ".join(drafted["consequences"])
     for member in (SOUTH, INSTITUTE, BOARD):
         shared[member].comity("coalition", "sign", draft)
-    for each in shared.values():
-        each.comity("coalition", "join", draft)
+    for organization in shared.values():
+        organization.comity("coalition", "join", draft)
     # What the old key vouched for counts no more.
     board = shared[BOARD]
     board.kill()
-    for each in (north, shared[SOUTH]):
-        said = until(lambda each=each: each.comity("node", "status"), lambda said: said["reachable"] == 3)
+    for organization in (north, shared[SOUTH]):
+        said = until(
+            lambda member=organization: member.comity("node", "status"),
+            lambda status: status["reachable"] == 3,
+        )
         assert not said["quorum_reachable"]
         (problem,) = [row["problem"] for row in said["members"] if row["member"] == NORTH]
         assert "dropped the key that signed" in problem
@@ -291,7 +294,7 @@ def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renew
         north.start()
         north.ready()
         regained = partial(north.comity, "lineage", "show", "released")
-        until(regained, lambda said: said["actuations"][0]["generation"] == lost)
+        until(regained, lambda lineage: lineage["actuations"][0]["generation"] == lost)
         assert made(north, "released")[1] > lost
-        for each in (north, south):
-            assert not any(member["misbehaviour"]["count"] for member in in_reach(each)["members"])
+        for organization in (north, south):
+            assert not any(member["misbehaviour"]["count"] for member in in_reach(organization)["members"])

@@ -134,7 +134,7 @@ def test_the_files_of_tpm2_quote_are_joined(saved):
 
 def test_wrong_input_is_explained(saved, tmp_path):
     quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
-    for words, said in (
+    for words, message in (
         ((empty,), "is not evidence"),
         ((certificate, quoted), "Name the evidence first"),
         ((large,), "more than"),
@@ -145,7 +145,7 @@ def test_wrong_input_is_explained(saved, tmp_path):
         ((quoted, "--firmware", "3.0.8"), "tpm-ifx:NUMBER"),
         ((quoted, "--at", "yesterday"), "is not a time"),
     ):
-        assert said in check(*words, status=2).errors
+        assert message in check(*words, status=2).errors
 
 
 def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):

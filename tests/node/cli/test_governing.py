@@ -58,17 +58,17 @@ def test_a_coalition_goes_on_without_a_silent_member(
     members: dict[str, Organization], tmp_path: Path
 ) -> None:
     north, south, institute, board = (members[name] for name in (NORTH, SOUTH, INSTITUTE, BOARD))
-    for each in (south, board):
-        each.comity(
+    for member in (south, board):
+        member.comity(
             *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
             *("--class", "data-steward"),
         )
     file = tmp_path / "ballots.toml"
     north.comity("coalition", "upgrade", "--ballots", "--out", file)
     north.comity("coalition", "propose", file)
-    for each in (south, institute, board):
-        until(lambda each=each: bool(proposals(each)))
-        sign(each, copy=file if each is board else None)
+    for member in (south, institute, board):
+        until(lambda signer=member: bool(proposals(signer)))
+        sign(member, copy=file if member is board else None)
     until(in_epoch(members, 1, *members))
 
     # A newcomer signs the draft in its file. Then a quorum of the members does, through their nodes.
@@ -77,9 +77,9 @@ def test_a_coalition_goes_on_without_a_silent_member(
     north.comity("coalition", "admit", hospital.home / "card.toml", "--out", file)
     hospital.comity("coalition", "sign", file, "--yes")
     north.comity("coalition", "propose", file)
-    for each in (south, institute):
-        until(lambda each=each: bool(proposals(each)))
-        sign(each)
+    for member in (south, institute):
+        until(lambda signer=member: bool(proposals(signer)))
+        sign(member)
     until(in_epoch(members, 2, *members))
     until(lambda: HOSPITAL in (north.home / "coalition.toml").read_text())
     hospital.comity("coalition", "join", north.home / "coalition.toml")
@@ -118,10 +118,10 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     late = comity("node", "status", "--until", "all", "--within", "1", "--home", north.home, status=1).output
     assert "Not reached in time: 4 members reachable, 5 are needed." in late
     assert f"Ask {BOARD} whether their nodes run" in late
-    for each in (south, institute, hospital):
-        until(lambda each=each: bool(proposals(each)))
-        assert proposal(each)["yours"]
-        sign(each)
+    for member in (south, institute, hospital):
+        until(lambda signer=member: bool(proposals(signer)))
+        assert proposal(member)["yours"]
+        sign(member)
     until(in_epoch(members, 3, NORTH, SOUTH, INSTITUTE))
     assert north.comity("node", "status")["quorum"] == 3
     assert not north.comity("coalition", "proposals")
@@ -170,9 +170,9 @@ def readmit(members: dict[str, Organization], hospital: Organization, tmp_path: 
     back.comity("coalition", "sign", file, "--yes", *key)
     north.comity("coalition", "propose", file)
     # With the signature of the drafter, these are the quorum of four members.
-    for each in (south, institute):
-        until(lambda each=each: bool(proposals(each)))
-        sign(each)
+    for member in (south, institute):
+        until(lambda signer=member: bool(proposals(signer)))
+        sign(member)
     until(lambda: north.comity("coalition", "show")["epoch"] == 4)
     back.comity("coalition", "join", north.home / "coalition.toml")
     back.start()

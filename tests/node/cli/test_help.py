@@ -24,8 +24,8 @@ def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
     """The whole help of a command, and of each command below it."""
     texts = [command.help, command.epilog, *(getattr(each, "help", "") for each in command.params)]
     yield name, " ".join(" ".join(filter(None, texts)).split())
-    for word, each in getattr(command, "commands", {}).items():
-        yield from help_texts(f"{name} {word}", each)
+    for word, subcommand in getattr(command, "commands", {}).items():
+        yield from help_texts(f"{name} {word}", subcommand)
 
 
 def test_every_command_is_in_one_group() -> None:

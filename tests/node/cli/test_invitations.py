@@ -104,8 +104,8 @@ class Town:
             ComityProcess(typed, environment(), stdin=stdin, stdout=PIPE, stderr=errors)
         )
         self.stack.callback(process.kill)
-        for each in (keyboard, stdin) if keyboard is not None else ():
-            self.stack.callback(os.close, each)
+        for descriptor in (keyboard, stdin) if keyboard is not None else ():
+            self.stack.callback(os.close, descriptor)
         return Running(process, keyboard)
 
     def start(self, *homes: Home) -> list[Running]:
@@ -212,9 +212,9 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     proposed = inviter.last()
     assert proposed["missing"] == ["clinic.example"]
     assert "has proposed" in town.script(institute, registry, "invite").end(2)
-    for each in (newcomer, node):
-        each.process.send_signal(signal.SIGKILL)
-        each.process.wait()
+    for program in (newcomer, node):
+        program.process.send_signal(signal.SIGKILL)
+        program.process.wait()
     town.start(institute)
     file = study_of(clinic).home.proposals / f"{proposed['draft'][:16]}.toml"
     with_key = ("--automation", "data-steward", "--json")

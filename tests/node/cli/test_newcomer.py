@@ -36,9 +36,9 @@ class Screen:
     def read(self, text: str) -> None:
         self.text += f" {' '.join(text.replace('│', ' ').split())} "
 
-    def read_group(self, command: str, said: str) -> None:
+    def read_group(self, command: str, help_text: str) -> None:
         """Help of a group lists its commands by their own names alone."""
-        for name in re.findall(r"^│ ([a-z-]+) ", said, re.MULTILINE):
+        for name in re.findall(r"^│ ([a-z-]+) ", help_text, re.MULTILINE):
             self.read(f"{command} {name}")
 
     def help_of(self, command: str) -> str:

@@ -128,9 +128,9 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
             return said.output
 
         drafted = await output("publish", policy, "--out", place / "next.toml")
-        for said in (await output("lint", policy), drafted):
-            assert "*/plain/vists matches no asset that the node knows" in said
-            assert "did you mean */plain/visits?" in said
+        for text in (await output("lint", policy), drafted):
+            assert "*/plain/vists matches no asset that the node knows" in text
+            assert "did you mean */plain/visits?" in text
         assert f"{NORTH}/plain/a holds columns that this draft withholds: name" in drafted
         assert f"{NORTH}/plain/a was copied for {SOUTH}, and this draft does not allow that" in drafted
 
@@ -236,7 +236,7 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
 async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> None:
     async with solo(place) as house:
         home = ("--home", house.home.path)
-        for words, said in {
+        for words, message in {
             ("decision", "list", "--class", "helth"): "did you mean health?",
             ("credential", "list", "--class", "data-stewart"): "did you mean data-steward?",
             ("intent", "list", "--asset", "relesed"): "did you mean released?",
@@ -249,7 +249,7 @@ async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> Non
             ("decision", "list", "--class", "health", "--asset", "released", "--outcome", "refuse"): "",
         }.items():
             errors = await trio.to_thread.run_sync(lambda asked=words: comity(*asked, *home).errors)
-            assert said in errors if said else errors == "", words
+            assert message in errors if message else errors == "", words
         words = ("intent", "list", "--outcome", "refuse", "--since", "2026-01-31", *home)
         output = (await trio.to_thread.run_sync(lambda: comity(*words))).output
         assert (

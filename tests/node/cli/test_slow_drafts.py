@@ -64,7 +64,7 @@ async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
         await make(house, await submit(house, step("plain/a")), b"a")
         (epoch,) = drafted(house.home, now - LEASE_S - 60).epochs[1:]
         await submit_record(house, epoch)
-        await house.until(lambda said: said["epoch"] == 1)
+        await house.until(lambda status: status["epoch"] == 1)
 
         form = ReadForm("", "plain/a", sha256(b"a").hex(), 1)
         assert (await house.ask(lambda client: client.read(form))).admitted

@@ -78,20 +78,20 @@ def seen_by(own: str, published: set[str], seen: dict[str, Seen], earlier: str =
     return status(core, connected, (), {node(member): each for member, each in seen.items()})
 
 
-def verdicts(said: Any) -> list[str]:
-    answers = {"status": said, "coalition": {"members": []}}
+def verdicts(state: Any) -> list[str]:
+    answers = {"status": state, "coalition": {"members": []}}
     return [each.verdict for each in peers(Examination(Home(Path()), SystemClock(), {}, answers=answers))]
 
 
 def test_the_only_relay_is_named_at_each_end() -> None:
-    for said in (
+    for state in (
         seen_by(A, {A}, {B: UP, C: UP, D: UP}),
         seen_by(B, {A}, {A: DIALLED, C: RELAYED, D: RELAYED}),
     ):
-        assert (said["depends_on"], said["cannot_meet"], said["quorum_reachable"]) == (A, [], True)
-        assert verdicts(said) == ["ok", "ok", "ok", "warning"]
-    assert [each["relay"] for each in said["members"]] == ["", "", A, A]
-    assert verdicts(said | {"quorum": 4}) == ["ok"] * 4, "every member is needed anyway"
+        assert (state["depends_on"], state["cannot_meet"], state["quorum_reachable"]) == (A, [], True)
+        assert verdicts(state) == ["ok", "ok", "ok", "warning"]
+    assert [each["relay"] for each in state["members"]] == ["", "", A, A]
+    assert verdicts(state | {"quorum": 4}) == ["ok"] * 4, "every member is needed anyway"
     assert seen_by(A, {A, B}, {B: DIALLED, C: UP, D: UP})["meeting"] == []
 
 

@@ -181,12 +181,12 @@ def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path)
     export, others, internal = with_classes('plain = ["*email"], personal = ["notes"]')
     assert (export - others, others - export, internal) == ({"notes"}, {"*email"}, set())
     assert with_classes('plain = ["Email"]')[0] == {*others, "Email"}
-    for table, said in (
+    for table, message in (
         ('personal = ["email*"]', "not a wildcard"),
         ('personal = ["*"]', "not a wildcard"),
         ('email = "personal"', "not lists such as"),
     ):
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             with_classes(table)
 
 

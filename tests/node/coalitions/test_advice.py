@@ -44,8 +44,8 @@ def test_commands_in_a_text_get_the_coalition(text: str, completed: str) -> None
 def test_the_listed_commands_have_the_options() -> None:
     for name in NEED_COALITION | LOOKING | ACTING:
         command = commands()
-        for each in name.split():
-            command = command.commands[each]
+        for word in name.split():
+            command = command.commands[word]
         assert {"home", "coalition"} <= {each.name for each in command.params}, name
 
 
@@ -65,16 +65,16 @@ def test_printed_commands_work_in_a_home_with_several_coalitions(here: Studies) 
 def three(here: Studies, **addresses: str) -> list[Member]:
     """Found a coalition of three, with the given addresses in the cards. No node runs yet."""
     members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
-    for each, name in zip(members, ("north", "south", "institute"), strict=True):
-        card = each.home / "card.toml"
+    for member, name in zip(members, ("north", "south", "institute"), strict=True):
+        card = member.home / "card.toml"
         write_card(card, replace(read_card(card), addresses=tuple(addresses.get(name, "").split())))
     site = here.site("study", IN_STUDY)
     cards = [word for each in members for word in ("--card", each.home / "card.toml")]
     rules = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
     members[0].comity("coalition", "new", "--name", "study", *cards, *rules, "--out", site / "c.toml")
     for verb, some in (("sign", members[1:]), ("join", members)):
-        for each in some:
-            each.comity("coalition", verb, site / "c.toml")
+        for member in some:
+            member.comity("coalition", verb, site / "c.toml")
     return members
 
 
@@ -107,8 +107,8 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
     cards = [read_card(each.home / "card.toml") for each in (south, institute)]
     network = here.network(read_coalition(north.home / "coalition.toml").coalition)
     network.separate(*(Peer(card.node, card.transport_key) for card in cards))
-    for each in members:
-        here.start(each)
+    for member in members:
+        here.start(member)
     eventually(lambda: north.reader().status()["reachable"] == 3)
     north.comity(
         "credential", "issue", "--kind", "automation", "--node-key", "--subject", "a/b", "--class", "officer"

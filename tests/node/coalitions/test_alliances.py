@@ -133,8 +133,8 @@ def test_members_end_a_recognition_by_a_change(here):
     said = alliance.institute.says("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
     assert "- recognition" in said
     north.carrier.comity("coalition", "sign", site / "next.toml")
-    for each in alliance.members:
-        each.comity("coalition", "join", site / "next.toml")
+    for member in alliance.members:
+        member.comity("coalition", "join", site / "next.toml")
     form = alliance.institute.form("pooled", *alliance.inputs)
     assert "input_not_vouched" in causes(alliance.institute.bridge.explain(form))
 

@@ -85,9 +85,9 @@ def permitted(member: Member, waiting: StepAnswer) -> StepAnswer:
     return said
 
 
-def wanted(said: StepAnswer) -> str:
-    assert said.outcome == "defer", said
-    return " ".join(need.message for need in said.needs)
+def wanted(answer: StepAnswer) -> str:
+    assert answer.outcome == "defer", answer
+    return " ".join(need.message for need in answer.needs)
 
 
 def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
@@ -122,9 +122,9 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     work.change("second")
     changed = work.run(north)
     assert changed.needs[0].parameters["changed"] == "wording.py"
-    for said in (wanted(changed), north.says("waiting"), north.says("why", "letters", status=None)):
-        assert f"since the review by spiffe://{NORTH}/{ann.name} at " in said
-        assert ": changed wording.py)" in said
+    for text in (wanted(changed), north.says("waiting"), north.says("why", "letters", status=None)):
+        assert f"since the review by spiffe://{NORTH}/{ann.name} at " in text
+        assert ": changed wording.py)" in text
     an_output_is_left_out(north, work, ann)
     work.change("third")
     (note,) = work.sign(ann, "review", "letters")["notes"]

@@ -244,10 +244,10 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
     for name, others in (("home", []), ("study", [institute])):
         file, old = here.place / f"{name}.toml", north.home / "keys/organization.pub.json"
         north.comity("coalition", "rekey", "--add", key, "--drop", old, "--out", file, "--coalition", name)
-        for each in others:
-            each.comity("coalition", "sign", file)
-        for each in (north, *others):
-            each.comity("coalition", "join", file)
+        for member in others:
+            member.comity("coalition", "sign", file)
+        for member in (north, *others):
+            member.comity("coalition", "join", file)
         if not others:
             said = north.says("key", "renew", "--organization-key", key, status=2)
             assert "the newest epoch of study has another key" in said

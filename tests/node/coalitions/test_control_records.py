@@ -45,7 +45,7 @@ def said(home: Home, claim: str) -> list[dict]:
     """The parameters of the control records in a store, in the order of its log."""
     leaves = [leaf for (leaf,) in sql(home.store, "SELECT id FROM leaves ORDER BY position")]
     with history(home.store, b"") as store:
-        found = sorted(store.about(control_subject(claim)), key=lambda each: leaves.index(each.id))
+        found = sorted(store.about(control_subject(claim)), key=lambda record: leaves.index(record.id))
     return [each.body.parameters for each in found]
 
 

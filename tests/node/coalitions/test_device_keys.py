@@ -59,10 +59,10 @@ def test_an_organization_moves_its_key_into_a_token(here: Studies, monkeypatch: 
         north.comity("coalition", "rekey", *change, "--coalition", name, "--out", file)
         if name == "home":
             assert [each.suite for each in read_coalition(file).newest.signatures] == ["p256"]
-        for each in members[1:]:
-            each.comity("coalition", "sign", file)
-        for each in members:
-            each.comity("coalition", "join", file)
+        for member in members[1:]:
+            member.comity("coalition", "sign", file)
+        for member in members:
+            member.comity("coalition", "join", file)
         # The node does not wait for the slowest coalition.
         said = north.says("key", "renew", "--again", "all")
         assert (f"rm {keys / 'organization.pem'}" in said) == (name == "home")
@@ -77,8 +77,8 @@ def test_an_organization_moves_its_key_into_a_token(here: Studies, monkeypatch: 
     # A running node, and a stranger, need no token.
     shutil.rmtree(here.place / "token/tokens")
     here.start(north)
-    for each in (north, institute):
-        here.until_all(each, "study")
+    for member in (north, institute):
+        here.until_all(member, "study")
     north.make("released", "secret_patients", columns=["sex"])
     institute.make("pooled", "north.example/released")
     institute.comity("lineage", "export", "pooled", "--out", here.place / "bundle")

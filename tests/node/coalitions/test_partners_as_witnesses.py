@@ -48,8 +48,8 @@ def turn_on(member):
 
 
 def checkpoint(member, *coalitions):
-    for each in coalitions:
-        assert AuditClient(member.reader(each)).checkpoint()["problems"] == {}
+    for coalition in coalitions:
+        assert AuditClient(member.reader(coalition)).checkpoint()["problems"] == {}
 
 
 def stores(member):

@@ -70,13 +70,13 @@ def facts(member: Member, coalition: str, run: str) -> dict[str, str]:
     return in_words(member.reader(coalition).intent(newest(member, coalition, run))["facts"])
 
 
-def in_words(said: Any) -> dict[str, str]:
+def in_words(facts: Any) -> dict[str, str]:
     return {
         fact["label"]: " ".join(
             "".join(part if isinstance(part, str) else f"<{part['name']}>" for part in line)
             for line in fact["lines"]
         )
-        for fact in said
+        for fact in facts
     }
 
 
@@ -94,11 +94,11 @@ def see_a_result_wait(north: Member, version: str) -> None:
     officer(north, "study")(waits := newest(north, "study", "bare"))
     newer = north.work(north.bridge.step(waits, 20.0))["released"].actuation
     north.bridge.releasable(ReleaseForm(newer, "*", copying=True))
-    for each in (version, newer):
-        shown = in_words(north.reader("study").result(each)["facts"])
+    for result in (version, newer):
+        shown = in_words(north.reader("study").result(result)["facts"])
         assert "had to leave out <name> and <sex>." in shown["Withheld or replaced"]
         assert shown["Who gets it"].startswith(f"Every other member (now {INSTITUTE}) gets a copy after")
-        assert shown["Result"].endswith("A newer version waits: version 2.") == (each == version)
+        assert shown["Result"].endswith("A newer version waits: version 2.") == (result == version)
 
 
 def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:

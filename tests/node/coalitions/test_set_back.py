@@ -66,7 +66,7 @@ def signed(member: Member) -> list[Any]:
 
 def controls(member: Member, claim: str, coalition: str = "study") -> list[Any]:
     """The parameters of the changes of control of one claim, in the order of the log."""
-    records = sorted(member.records(coalition, "observation"), key=lambda each: each.header.number)
+    records = sorted(member.records(coalition, "observation"), key=lambda record: record.header.number)
     return [body.parameters for body in map(decode_body, records) if body.claim == claim]
 
 

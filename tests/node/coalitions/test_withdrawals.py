@@ -248,16 +248,16 @@ def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
         record(carrier, "regional", "pool")
         if is_first:
             record(institute, "pooled", *alliance.inputs)
-    for each in (clinic, carrier) * is_pruned_first:
-        prune(here, each)
+    for member in (clinic, carrier) * is_pruned_first:
+        prune(here, member)
     assert why_not(institute, "pooled") == []
     record(clinic, "people", people="ab")
     eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
-    for each in (clinic, carrier):
-        here.restart(each) if is_pruned_first else prune(here, each)
-        here.until_all(each, "region")
-    for each, name in ((clinic, "home"), (clinic, "region"), (carrier, "region"), (carrier, "alliance")):
-        assert not any(b"inputs_stand_again" in said.encoded() for said in each.records(name, "revocation"))
+    for member in (clinic, carrier):
+        here.restart(member) if is_pruned_first else prune(here, member)
+        here.until_all(member, "region")
+    for member, name in ((clinic, "home"), (clinic, "region"), (carrier, "region"), (carrier, "alliance")):
+        assert not any(b"inputs_stand_again" in said.encoded() for said in member.records(name, "revocation"))
 
 
 def test_a_tainted_version_that_goes_out_of_date_is_not_called_valid(here: Studies) -> None:

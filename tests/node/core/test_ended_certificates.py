@@ -72,7 +72,7 @@ async def test_they_meet_again_by_themselves(place: Path) -> None:
     async with street() as here:
         north, south = [await here.start(home, clock=LaterClock()) for home in homes.values()]
         for house in (north, south):
-            said = await house.until(lambda said: said["reachable"] == 2 and said["votes"])
+            said = await house.until(lambda status: status["reachable"] == 2 and status["votes"])
             assert [member["problem"] for member in said["members"]] == ["", ""]
 
 
@@ -96,7 +96,7 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
     renew(homes[NORTH])
     async with street() as here:
         north = await here.start(homes[NORTH], clock=LaterClock())
-        said = await north.until(lambda said: said["reachable"] == 1)
+        said = await north.until(lambda status: status["reachable"] == 1)
         (south,) = [member for member in said["members"] if member["member"] == SOUTH]
         assert south["problem"].startswith("its certificate, as it is held here, ended on ")
         assert south["cure"] == "comity coalition sign"

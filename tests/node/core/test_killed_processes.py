@@ -220,7 +220,7 @@ async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool
         house = await here.victim.start()
         await equip(house)
         for boundary in COMMITS + MESSAGES if thorough else CHOSEN:
-            await house.until(lambda said: said["reachable"] == 4)
+            await house.until(lambda status: status["reachable"] == 4)
             here.victim.dies(boundary)
             assert not await made(house, boundary), f"it lives on {boundary}"
             await here.victim.dead()
@@ -239,7 +239,7 @@ async def test_a_voters_process_is_killed_at_each_boundary() -> None:
         north = here.nodes[NORTH]
         await equip(north)
         for boundary in (*VOTES, "after the answer"):
-            await house.until(lambda said: said["reachable"] == 3)
+            await house.until(lambda status: status["reachable"] == 3)
             if boundary in VOTES:
                 here.victim.dies(boundary)
                 async with trio.open_nursery() as nursery:

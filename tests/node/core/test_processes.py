@@ -32,19 +32,19 @@ def coalition(request: pytest.FixtureRequest, *, thorough: bool) -> Iterator[dic
 
 def test_four_processes_decide_together(coalition: dict[str, Organization]) -> None:
     north, south, institute = (coalition[member] for member in (NORTH, SOUTH, INSTITUTE))
-    for each in coalition.values():
-        said = each.comity("node", "status", "--until", "all", "--within", "30")
+    for organization in coalition.values():
+        said = organization.comity("node", "status", "--until", "all", "--within", "30")
         assert (said["reachable"], said["quorum"]) == (4, 3)
-    for each in (north, south, institute):
-        each.comity(
+    for organization in (north, south, institute):
+        organization.comity(
             *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
             *("--class", "data-steward"),
         )
     south.comity("owner-policy", "publish", "--consent", "*=standing:30")
-    for each in (north, south):
-        answer = each.step("released")
+    for organization in (north, south):
+        answer = organization.step("released")
         assert answer.outcome == "execute", answer
-        each.make(answer)
+        organization.make(answer)
 
     # A deferral, explained, approved by a person's own key in another home, and gone on with.
     inputs = (f"{NORTH}/released", f"{SOUTH}/released")
@@ -86,8 +86,8 @@ def test_four_processes_decide_together(coalition: dict[str, Organization]) -> N
     assert not (south.home / "node.sock").exists()
     said = comity("node", "status", "--home", south.home, "--json", status=3).json
     assert said["error"]["code"] == "node_not_running"
-    for each in coalition.values():
-        assert "Traceback" not in each.log.read_text()
+    for organization in coalition.values():
+        assert "Traceback" not in organization.log.read_text()
 
 
 def an_officer(organization: Organization) -> tuple[Path, str]:

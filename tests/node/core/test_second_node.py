@@ -49,4 +49,4 @@ async def test_the_doctor_of_each_member_warns_of_a_second_node() -> None:
             command = warning["command"].replace("FILE", str(home.key(ORGANIZATION_KEY)))
             await run(north, *shlex.split(command)[1:])
             assert not await problem(north)
-            await south.until(lambda said: not any(each["problem"] for each in said["members"]))
+            await south.until(lambda status: not any(each["problem"] for each in status["members"]))

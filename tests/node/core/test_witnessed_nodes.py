@@ -105,17 +105,17 @@ async def test_a_checkpoint_is_synced_before_it_leaves_and_before_it_is_cosigned
         await equip(house)
         assert [await checkpointed(each) for each in (house, other)] == [{}, {}]
     level, written, synced, sent = "FULL", list[tuple[str, int]](), set[tuple[str, int]](), set[int]()
-    for each in events:
-        if isinstance(each, CosignFrame):
-            if each.request:
-                sent.add(size := checkpoint_of(parse_note(parse_request(each.request).note)).size)
+    for event in events:
+        if isinstance(event, CosignFrame):
+            if event.request:
+                sent.add(size := checkpoint_of(parse_note(parse_request(event.request).note)).size)
                 assert ("checkpoints", size) in synced
-        elif each.startswith("PRAGMA synchronous="):
-            level = each.partition("=")[2]
-        elif row := re.search(r"INTO (checkpoints|cosigned)\b.*?', (\d+),", each):
+        elif event.startswith("PRAGMA synchronous="):
+            level = event.partition("=")[2]
+        elif row := re.search(r"INTO (checkpoints|cosigned)\b.*?', (\d+),", event):
             written.append((row[1], int(row[2])))
             assert row[1] == "checkpoints" or level == "FULL"
-        elif each == "COMMIT":
+        elif event == "COMMIT":
             synced, written = synced.union(written if level == "FULL" else ()), []
     assert sent == {size for table, size in synced if table == "checkpoints"} != set()
     assert "cosigned" in dict(synced)

@@ -153,12 +153,12 @@ def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(
         assert (ready["ready"], ready["realm"], ready["kept"]) == (True, "preview/dev", True)
         assert [each["member"] for each in ready["members"]] == MEMBERS
         assert ready["first"]["outcome"] == "execute"
-        for each in ready["members"]:
-            home = Path(each["home"])
+        for member in ready["members"]:
+            home = Path(member["home"])
             said = comity("node", "status", "--home", home, "--json").json
             assert (said["votes"], said["reachable"], said["coalition"]) == (True, 3, ready["coalition"])
             assert home.stat().st_mode & 0o777 == 0o700
-            assert Path(each["socket"]).is_socket()
+            assert Path(member["socket"]).is_socket()
         home = ready["members"][0]["home"]
         (decision,) = comity("decision", "list", "--home", home, "--json").json
         assert (

@@ -33,9 +33,9 @@ async def running(folder: DevFolder) -> AsyncGenerator[list[RunningHouse]]:
     async with street() as here:
         houses = [await here.start(each.home) for each in folder.members]
         for house in houses:
-            await house.until(lambda said: said["reachable"] == 3)
+            await house.until(lambda status: status["reachable"] == 3)
         for house in houses:
-            await house.until(lambda said: said["votes"] and said["governance_complete"])
+            await house.until(lambda status: status["votes"] and status["governance_complete"])
         yield houses
 
 

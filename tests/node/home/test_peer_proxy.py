@@ -197,10 +197,10 @@ async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_re
             write_config(second.config, config, replace=True)
             set_to(second.path, port, "not-this-one")
             house = await here.start(second, make_transport=libp2p_transport)
-            status = await house.until(lambda said: "the user and the password" in json.dumps(said))
+            status = await house.until(lambda status: "the user and the password" in json.dumps(status))
             findings = await trio.to_thread.run_sync(examine, second, SystemClock(), {})
             assert "the user and the password" in repr(findings)
             for secret in ("not-this-one", base64.b64encode(f"{USER}:not-this-one".encode()).decode()):
                 assert secret not in repr((status, findings))
             set_to(second.path, port)
-            await house.until(lambda said: said["reachable"] == 2)
+            await house.until(lambda status: status["reachable"] == 2)

@@ -123,15 +123,15 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             lambda client: client.actuate(replace(forms[0], also=[forms[1], forms[1], forms[2]]))
         )
         assert len(made.also) == 1
-        for form, each in zip(forms, (made, *made.also), strict=False):
-            shown = await house.ask(methodcaller("record", each.actuation), "reader")
+        for form, actuation in zip(forms, (made, *made.also), strict=False):
+            shown = await house.ask(methodcaller("record", actuation.actuation), "reader")
             assert (shown["body"]["partition"], shown["body"]["content"]["digest"]) == (
                 form.partition,
                 form.digest,
             )
             # The sidecar of a version is whole, and the same as for anybody who asks later.
             read = ReadForm("", "plain/a", form.digest, 4, form.partition)
-            assert (await house.ask(lambda client, read=read: client.read(read))).sidecar == each.sidecar
+            assert (await house.ask(lambda client, read=read: client.read(read))).sidecar == actuation.sidecar
         with pytest.raises(NotPermittedError) as caught:
             await house.ask(lambda client: client.actuate(replace(forms[1], also=forms[2:])))
         assert caught.value.code == "permit_used"

@@ -268,9 +268,9 @@ def test_a_planted_fault_is_found(
     said = comity("node", "doctor", "--home", home.path, "--json", status=1).json
     assert said["sound"] is False
     assert [each["check"] for each in said["checks"] if each["verdict"] == "wrong"].count(check) == 1
-    for each in findings:
-        if each.command.startswith("comity "):
-            assert problem_of(each.command) == ""
+    for other in findings:
+        if other.command.startswith("comity "):
+            assert problem_of(other.command) == ""
 
 
 def test_a_member_that_left_is_told(home: Home) -> None:

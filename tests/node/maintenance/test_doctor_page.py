@@ -55,8 +55,8 @@ def test_what_answers_at_the_address_is_told(place: Path, status: int, body: obj
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())
 
-        def log_message(self, *said: object) -> None:
-            del said
+        def log_message(self, *arguments: object) -> None:
+            del arguments
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Answers)
     trusted = secure(server, place, HOST)

@@ -55,7 +55,7 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
         await trio.to_thread.run_sync(
             lambda: comity("coalition", "join", file, "--home", homes[NORTH].path, "--json")
         )
-        await houses[SOUTH].until(lambda said: said["epoch"] == 1)
+        await houses[SOUTH].until(lambda status: status["epoch"] == 1)
         with trio.fail_after(DEADLINE_S):
             while parse_roots(homes[SOUTH].roots.read_text()).epoch_number != 1:
                 await houses[SOUTH].ask(lambda client: client.status(), "reader")

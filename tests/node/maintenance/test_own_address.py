@@ -70,7 +70,7 @@ def test_a_mistake_changes_nothing(home: Home) -> None:
     comity("node", "init", "--member", NORTH, home.path)
     before = kept(home)
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        for words, said in (
+        for words, message in (
             (("--address", "node.example"), "is not an address"),
             (("--address", "0.0.0.0:4001"), "cannot dial"),
             (("--address", "none", "--address", "node.example:1"), "give only `none`"),
@@ -78,5 +78,5 @@ def test_a_mistake_changes_nothing(home: Home) -> None:
             (("--address", f"127.0.0.1:{taken.getsockname()[1]}"), "cannot listen"),
             (("--listen", "127.0.0.1:1"), "Name the new one with --address"),
         ):
-            assert said in comity("node", "start", "--home", home.path, *words, status=2).errors
+            assert message in comity("node", "start", "--home", home.path, *words, status=2).errors
             assert kept(home) == before

@@ -157,7 +157,7 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
         with trio.fail_after(DEADLINE_S):
             while read_card(north.card).organization_key != load_key(key).public:
-                await houses[NORTH].until(lambda said: said["epoch"] == 1)
+                await houses[NORTH].until(lambda status: status["epoch"] == 1)
         assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
         found = await trio.to_thread.run_sync(finding, north, "certificate")
         assert (found["verdict"], found["command"][:16]) == ("wrong", "comity key renew")

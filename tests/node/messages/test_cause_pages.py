@@ -133,10 +133,10 @@ def test_commands_within_sentences_exist() -> None:
     sentences = [f"{page.meaning} {page.how}" for page in every_page()]
     named = {each for text in sentences for each in re.findall(r"`(comity [a-z -]+)`", text)}
     root: Any = typer.main.get_command(app)
-    for each in named:
+    for mention in named:
         command = root
-        for word in each.split()[1:]:
-            assert word in command.commands, each
+        for word in mention.split()[1:]:
+            assert word in command.commands, mention
             command = command.commands[word]
 
 

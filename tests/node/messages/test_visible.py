@@ -54,22 +54,22 @@ ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 @pytest.mark.parametrize("span", [*IGNORABLE, *BLANK])
 def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""
-    for each in points(span):
-        assert not is_visible(each)
-        assert visible(each) == each.encode("unicode_escape").decode()
-        assert each not in visible_word(f"clinic{each}-north")
-        assert named(each) == f'"{visible(each)}"'
+    for character in points(span):
+        assert not is_visible(character)
+        assert visible(character) == character.encode("unicode_escape").decode()
+        assert character not in visible_word(f"clinic{character}-north")
+        assert named(character) == f'"{visible(character)}"'
         for indent in (None, 2):
-            line = json_line({"name": each}, indent=indent)
+            line = json_line({"name": character}, indent=indent)
             assert line.isascii()
-            assert json.loads(line) == {"name": each}
+            assert json.loads(line) == {"name": character}
 
 
 def test_letters_of_the_same_scripts_are_seen() -> None:
-    for each in points(
+    for character in points(
         "AC00-D7A3", "1100-115E", "1161-11FF", "1780-17B3", "1820-1878", "2801-28FF", "3131-3163"
     ):
-        assert visible(each) == each
+        assert visible(character) == character
 
 
 @given(ANY)

@@ -215,8 +215,8 @@ async def test_who_refuses_is_not_asked_again(quick: None) -> None:
     with receiver(400, 302) as mine:
 
         def put(webhook: Webhook) -> None:
-            for each in range(3):
-                webhook.put(each)
+            for number in range(3):
+                webhook.put(number)
 
         await told_by(put, mine.url, "failed", "failed", "sent")
         assert mine.asked == 3
@@ -232,8 +232,8 @@ async def test_nobody_is_tried_for_ever(quick: None) -> None:
 async def test_of_too_much_the_oldest_is_dropped() -> None:
     counted = Counted()
     webhook = Webhook("http://127.0.0.1:9", b"", counted.results.append)
-    for each in range(QUEUE_MAX + 2):
-        webhook.put(each)
+    for number in range(QUEUE_MAX + 2):
+        webhook.put(number)
     assert counted.results == ["dropped", "dropped"]
     assert webhook._queue[0] == ("", b"2")
 
@@ -241,8 +241,8 @@ async def test_of_too_much_the_oldest_is_dropped() -> None:
 async def test_a_partner_that_asks_for_much_hides_nothing_of_anothers() -> None:
     webhook = Webhook("http://127.0.0.1:9", b"", Counted().results.append)
     webhook.put("own", NORTH)
-    for each in range(3 * QUEUE_MAX):
-        webhook.put(each, SOUTH)
+    for number in range(3 * QUEUE_MAX):
+        webhook.put(number, SOUTH)
     assert (len(webhook._queue), webhook._queue[0]) == (QUEUE_MAX, (NORTH, b'"own"'))
 
 
@@ -301,7 +301,7 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
             assert (said["event"], said["intent"]) == ("refused", refused.intent)
             assert [cause["message"] for cause in said["causes"]] == [words["never"]]
             await south.end()
-            await north.until(lambda said: said["reachable"] == 1)
+            await north.until(lambda status: status["reachable"] == 1)
             held = await submit(north, step("plain/a", run="run-3", wait_s=0.2))
             said = await north_told.next()
             assert (said["event"], said["intent"]) == ("held", held.intent)

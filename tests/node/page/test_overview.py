@@ -42,8 +42,8 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
         assert start is not None
         north.holdings.admit([north.node.write("start", start.body, START, subject=(permit.id,))])
 
-    def left(said: Any) -> list[tuple[str, ...]]:
-        return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in said["left"])
+    def left(overview: Any) -> list[tuple[str, ...]]:
+        return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in overview["left"])
 
     table = released(world, NORTH)
     letters = group("plain/letters", columns=("email", "name", "text"), external_effect=True)

@@ -116,9 +116,9 @@ def test_who_only_looks_ends_no_session_of_an_operator() -> None:
 def test_streams_are_bounded() -> None:
     watch = Watch(None)  # nothing is looked at here
     held = [watch.watching() for _ in range(STREAMS_MAX)]
-    for each in held:
+    for stream in held:
         watch.require_place()
-        each.__enter__()
+        stream.__enter__()
     with pytest.raises(Refused, match="pages are open"):
         watch.require_place()
     held[0].__exit__(None, None, None)

@@ -123,8 +123,8 @@ async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path
     with at.screen() as screen:
         wrong, read, made = await at_a_page(screen, place, work)
     assert wrong == []
-    for said, expected in zip(read, vectors, strict=True):
-        assert said == {name: expected[name] for name in said}, expected["kind"]
+    for actual, expected in zip(read, vectors, strict=True):
+        assert actual == {name: expected[name] for name in actual}, expected["kind"]
     assert made == [{"id": each["id"], "record": each["record"]} for each in signed]
 
 

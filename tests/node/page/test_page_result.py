@@ -92,8 +92,8 @@ class Clinic:
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
         )
         record, _ = issued(hand_of(house.home), replace(wish, **changes))
-        for each in (house, self.north):
-            await submit_record(each, record)
+        for recipient in (house, self.north):
+            await submit_record(recipient, record)
         return hand_of(house.home).holder(key, record)
 
     async def refusal(self, record: SignedRecord | bytes) -> str:

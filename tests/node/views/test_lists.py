@@ -105,13 +105,13 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
     revoked = [north.revoke(record.id) for record in held]
     assert not core.admit([*held, *revoked]).rejected
     a, b = (record.id.hex() for record in revoked)
-    for wanted, found in (
+    for wanted, records in (
         (Selection(asset="a/b"), {a, b}),
         (Selection(asset="c"), {b}),
         (Selection(data_class="data-protection-officer"), {b}),
         (Selection(data_class="data-steward", person="operator/b"), set()),
     ):
-        assert {row["record"] for row in lists.revocations(core, wanted).rows} == found, wanted
+        assert {row["record"] for row in lists.revocations(core, wanted).rows} == records, wanted
 
 
 def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:

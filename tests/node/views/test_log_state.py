@@ -45,8 +45,8 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
     home = homes[NORTH]
     async with inhabited(homes) as houses:
         await equip(houses[NORTH])
-        await houses[SOUTH].until(lambda said: said["votes"])
-        await houses[NORTH].until(lambda said: said["votes"])
+        await houses[SOUTH].until(lambda status: status["votes"])
+        await houses[NORTH].until(lambda status: status["votes"])
         log = await checkpointed(houses[NORTH])
         ((size,),) = sql(home.store, "SELECT count(*) FROM leaves")
         assert log["size"] == log["checkpoint"]["size"] == log["witnessed"] == size
@@ -61,7 +61,7 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
 
         # An idle log that is witnessed needs no witness, however long it is idle.
         await houses[SOUTH].end()
-        await houses[NORTH].until(lambda said: said["reachable"] == 1)
+        await houses[NORTH].until(lambda status: status["reachable"] == 1)
         assert log["unwitnessed_since"] == 0
         assert [each.verdict for each in await doctor(home, "log", later=2 * HOUR_S)] == ["ok"]
 
@@ -100,7 +100,7 @@ async def test_a_node_that_was_set_back_promises_no_decision(place):
         await checkpointed(houses[NORTH])
     shutil.copy(place / "copy", home.store)
     async with inhabited(homes) as houses:
-        status = await houses[NORTH].until(lambda said: said["log"]["set_back"])
+        status = await houses[NORTH].until(lambda status: status["log"]["set_back"])
         assert not status["quorum_reachable"]
         assert not status["votes"]
         said = await typed(home, "node", "status", "--until", "quorum", "--within", 0, status=1)

@@ -217,13 +217,13 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
         text = (await asked(house, answer.intent)).output
         assert "No publisher recognises this code. Run its preview" in text
         assert "govern(defs)" not in text
-        for code, installed, said in (
+        for code, installed, message in (
             (DIGEST, other, "this code, but with other installed packages"),
             (other, DIGEST, "this code and these installed packages, but not together"),
         ):
             words = ("reference", "publish", "--code", code, "--distributions", installed)
             await trio.to_thread.run_sync(partial(comity, *words, "--home", house.home.path))
-            assert said in (await asked(house, answer.intent)).output
+            assert message in (await asked(house, answer.intent)).output
 
 
 async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None:

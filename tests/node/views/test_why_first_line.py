@@ -114,12 +114,12 @@ async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
             "blurred was written with the column ward masked, with the column patient_id pseudonymized and with the"
             " column days generalized: "
         )
-        for column, said in (
+        for column, ending in (
             ("ward", "masked: the rule no-wards says place."),
             ("patient_id", "pseudonymized: the rule no-ids says identifier."),
             ("days", "generalized: the rule rough says too_exact."),
         ):
-            assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {said}"
+            assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {ending}"
 
 
 async def test_outcomes_without_a_new_version(place: Path) -> None:

@@ -42,7 +42,7 @@ async def test_the_command_shows_the_working(place: Path) -> None:
         assert (said["decision"], said["outcome"]) == (answer.permit, "restrict")
         assert said["workings"][0]["votes"][0]["equal"]
         waiting = await submit(house, step("pooled", "patients", wait_s=0.0))
-        await house.until(lambda said: [each["standing"] for each in said["waiting"]] == ["deferred"])
+        await house.until(lambda status: [each["standing"] for each in status["waiting"]] == ["deferred"])
         text = (await run(house, "decision", "show", waiting.intent[:10], "--working")).output
         assert "not decided" in text
         assert f"{NORTH}/pooled has to wait." in text
@@ -97,14 +97,14 @@ async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -
         assert before <= present["since"] <= time.time()
         (node,) = present["nodes"]
         assert (node["node"], node["connected"]) == (f"spiffe://{SOUTH}/node/n1", True)
-        await north.until(lambda said: all(row["versions"] == [__version__] for row in said["members"]))
+        await north.until(lambda status: all(row["versions"] == [__version__] for row in status["members"]))
         await equip(north)
         answer = await submit(north, step("pooled", wait_s=0.0))
-        await north.until(lambda said: [each["standing"] for each in said["waiting"]] == ["deferred"])
+        await north.until(lambda status: [each["standing"] for each in status["waiting"]] == ["deferred"])
         text = (await run(north, "node", "status")).output
         assert "needs an approval by somebody who holds data-protection-officer" in text
         assert answer.intent[:16] in text
         await south.end()
-        said = await north.until(lambda said: said["reachable"] == 1)
+        said = await north.until(lambda status: status["reachable"] == 1)
         (lost,) = (row for row in said["members"] if row["member"] == SOUTH)
         assert lost["since"] >= present["since"]

@@ -44,9 +44,11 @@ class Extract:
         self.folder, self.files = folder / str(uuid.uuid4()), []
         self.folder.mkdir()
         types = ColumnTypes(permitted)
-        for each in map(types.taken, partitions):
+        for partition in map(types.taken, partitions):
             self.files.append(str(self.folder / f"{len(self.files)}.parquet"))
-            kept = restricted(reader_of(each) if isinstance(each, ParquetTable) else each, permitted)
+            kept = restricted(
+                reader_of(partition) if isinstance(partition, ParquetTable) else partition, permitted
+            )
             with Path(self.files[-1]).open("xb") as file:
                 write_parquet(types.written(kept.table), file)
         types.finish(self.files)

@@ -166,9 +166,9 @@ def cells(rows: Any, *, as_csv: bool = False) -> Counter[Any]:
     return Counter(tuple(None if as_csv and value == "" else cell(value) for value in row) for row in rows)
 
 
-def in_memory(found: Any) -> tuple[list[Any], int]:
-    table = batches.whole(found.table)
-    return [tuple(row.values()) for row in table.to_pylist()], found.rows_withheld
+def in_memory(result: Any) -> tuple[list[Any], int]:
+    table = batches.whole(result.table)
+    return [tuple(row.values()) for row in table.to_pylist()], result.rows_withheld
 
 
 @pytest.mark.slow
@@ -189,13 +189,13 @@ def test_every_way_gives_the_same_table(
         for kind, database in databases.items():
             database.load(table)
             ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
-        for way, (found, count) in ways.items():
-            assert (cells(found), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
+        for way, (actual, count) in ways.items():
+            assert (cells(actual), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
         rows_of_csv, _ = in_memory(_restricted_whole(without_empty_texts(table), permitted))
-        found, _ = in_memory(
+        actual, _ = in_memory(
             _restricted_whole(written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
         )
-        assert cells(found, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
+        assert cells(actual, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
         seen.update(term.code for term in permitted.obligations if rows)
     assert len(+seen) == 9, "each obligation has to meet rows that stay"
     logged = "".join(databases["duckdb"].logged + databases["postgres"].logged)

@@ -37,7 +37,7 @@ def test_another_dbt_is_named_with_the_versions_that_fit(
     assert "Install dbt-core 1.9 to 1.12" in said
 
 
-def replace_again(monkeypatch: pytest.MonkeyPatch, said: list[str]) -> None:
+def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
     """Replace the methods of dbt as they are, and restore them after the test."""
     from dbt.graph.selector import NodeSelector
     from dbt.task import run
@@ -51,7 +51,7 @@ def replace_again(monkeypatch: pytest.MonkeyPatch, said: list[str]) -> None:
         (run.MicrobatchModelRunner, "execute"),
     ):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    internals.hold_models(Heard(said))
+    internals.hold_models(Heard(calls))
 
 
 def test_a_model_is_held_whatever_else_dbt_passes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,8 +105,8 @@ class Heard:
 
     left_out: frozenset[str] = frozenset()
 
-    def __init__(self, said: list[str]) -> None:
-        self.said = said
+    def __init__(self, calls: list[str]) -> None:
+        self.said = calls
 
     def before(self, model: internals.Model) -> None:
         self.said.append("before")

@@ -164,7 +164,9 @@ def test_writers_of_an_empty_table_take_turns(db):
     db.execute("create table t (id bigint)")
     with ThreadPoolExecutor(4) as threads:
         list(
-            threads.map(lambda each: write(each, "from range(20000) r (id)"), [db.cursor() for _ in range(4)])
+            threads.map(
+                lambda cursor: write(cursor, "from range(20000) r (id)"), [db.cursor() for _ in range(4)]
+            )
         )
     assert len(rows(db)) == 20000
 

@@ -181,7 +181,7 @@ def test_a_missing_right_is_named_before_the_work(warehouse, address):
 
 def test_a_function_neither_writes_nor_shows_a_value(warehouse):
     warehouse.run("create table {s}.other as select 7 as id", "create sequence {s}.numbers")
-    for body, said in {
+    for body, message in {
         "delete from {s}.other": "cannot execute DELETE",
         "truncate {s}.other": "cannot execute TRUNCATE",
         "perform nextval('{s}.numbers')": "cannot execute nextval()",
@@ -190,7 +190,7 @@ def test_a_function_neither_writes_nor_shows_a_value(warehouse):
         warehouse.run(
             f"create or replace function {{s}}.f() returns int language plpgsql as $$begin {body}; return 2; end$$"
         )
-        assert said in failure(warehouse, "select {s}.f() as id, '' as email")
+        assert message in failure(warehouse, "select {s}.f() as id, '' as email")
     assert warehouse.rows("other") == [(7,)]
 
 
@@ -230,7 +230,7 @@ def test_the_server_counts_the_statements_too(warehouse, address):
 
 def test_a_table_whose_rows_reach_further_is_refused(warehouse):
     warehouse.run("create function {s}.f() returns trigger language plpgsql as 'begin return old; end'")
-    for number, (change, said) in enumerate(
+    for number, (change, message) in enumerate(
         {
             "create trigger noting after delete on {t} execute function {s}.f()": "the trigger noting",
             "create rule keeping as on delete to {t} do instead nothing": "the rule keeping",
@@ -241,7 +241,7 @@ def test_a_table_whose_rows_reach_further_is_refused(warehouse):
     ):
         table = f"{{s}}.t{number}"
         warehouse.run(f"create table {table} (id int primary key, email text)", change.replace("{t}", table))
-        assert said in refusal(warehouse, NEW, name=f"t{number}")
+        assert message in refusal(warehouse, NEW, name=f"t{number}")
     assert "at most 63 bytes" in refusal(warehouse, NEW, name="ä" * 32)
     warehouse.run(
         "create table {s}.parts (id int generated always as identity, email text) partition by list (id)",

@@ -97,13 +97,13 @@ def test_names_stay_names(warehouse):
 
 def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     fails = "from {s}.t where cast(email as integer) = 1"
-    for columns, said in {
+    for columns, message in {
         "id": "lacks 'email'",
         "id, email, 1 as more": "adds 'more'",
         "email as id, email": "'id' is of type",
         "id * 1.5 as id, email": "'id' is of type",
     }.items():
-        assert said in refusal(warehouse, f"select {columns} {fails}")
+        assert message in refusal(warehouse, f"select {columns} {fails}")
     assert "'id' is of type" in refusal(warehouse, NEW, pseudonyms("id"))
     assert "DROP NOT NULL" in refusal(warehouse, NEW, only("email"))
     assert warehouse.rows("t") == OLD

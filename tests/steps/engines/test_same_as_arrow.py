@@ -91,13 +91,13 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
             ANY if chance.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], chance.choice([0, 1, 1, 2])
         )
     ]
-    for each in terms:
-        if each.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
+    for term in terms:
+        if term.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
             "v",
             "zoned",
             "moment",
         ):
-            each.parameters.update({"distinct": person} if seed % 2 else {})
+            term.parameters.update({"distinct": person} if seed % 2 else {})
     before = Replaced("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
     values = PermitValues(
         {"own": b"o" * 32, "shared": b"s" * 32},

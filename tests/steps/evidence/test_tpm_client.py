@@ -203,8 +203,8 @@ def test_a_bad_answer_is_explained(monkeypatch, answers, said):
 def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
     monkeypatch.setattr(client, "PATIENCE_S", 0.05)
     with answering([None]) as path, connected(path) as tpm:
-        for said in ("in time", "an earlier command"):
-            with pytest.raises(OSError, match=said):
+        for message in ("in time", "an earlier command"):
+            with pytest.raises(OSError, match=message):
                 tpm.registers()
 
 

@@ -128,10 +128,10 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
             engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
 
     writers = [threading.Thread(target=write, args=[number]) for number in (1, 2)]
-    for each in writers:
-        each.start()
-    for each in writers:
-        each.join()
+    for writer in writers:
+        writer.start()
+    for writer in writers:
+        writer.join()
     assert warehouse.rows("export") == [(0,), (1,), (2,)]
 
 

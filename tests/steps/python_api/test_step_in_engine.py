@@ -30,9 +30,11 @@ def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
     wards = [comity.Asset("out/wards", partition=each, table=table) for each in "AB"]
     for some in (wards, wards[1:]):
         with step(node, inputs=[patients], outputs=some) as block:
-            for each in (asset.partition for asset in some):
+            for partition in (asset.partition for asset in some):
                 block.write(
-                    "out/wards", warehouse.query(f"from {{s}}.patients where ward = '{each}'"), partition=each
+                    "out/wards",
+                    warehouse.query(f"from {{s}}.patients where ward = '{partition}'"),
+                    partition=partition,
                 )
     with step(node, inputs=wards) as block:
         assert (len(block.read("out/wards")), list(block.read("out/wards", partition="B").id)) == (3, [3])

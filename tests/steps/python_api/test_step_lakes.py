@@ -77,8 +77,8 @@ def test_rows_of_another_writer_get_no_record(node, table_in):
 
 def test_an_empty_append_mends_a_compaction(node, table_in):
     stored = table_in("withheld")
-    for each in (1, 2):
-        write(node, stored, visits(each))
+    for number in (1, 2):
+        write(node, stored, visits(number))
     stored.compact()
     write(node, stored, visits())
     assert read(node, stored) == [1, 2]

@@ -224,12 +224,12 @@ def test_lines_above_and_below_a_table_are_no_rows(text: str, settings: dict[str
 
 def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
     text = "ward;2025;;2026;\n;cases;days;cases;days\nheart;204;913;311;1009\n"
-    for settings, said in (
+    for settings, message in (
         ({}, "the names are in lines 1 and 2: write one name for each column"),
         ({"header": 2}, "columns 2 and 4 are both called 'cases'"),
         ({"units": True}, "column 3 has values and no name"),
     ):
-        with pytest.raises(UnwritableError, match=said):
+        with pytest.raises(UnwritableError, match=message):
             uniform(text, **settings)
 
 

@@ -228,7 +228,7 @@ def test_a_name_can_have_line_breaks() -> None:
         (["\ud83d"], "UTF-8"),
         ([f"n{each}" for each in range(10_001)], "10001 columns"),
     ],
-    ids=lambda each: str(each)[:30],
+    ids=lambda parameter: str(parameter)[:30],
 )
 def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
     names: list[object], said: str

@@ -640,8 +640,8 @@ class Operations:
         self.oracle.expect(not missing, "uses and audit disagree", "people", (reported, counted))
 
 
-def _why(said):
+def _why(output):
     """Comity's sentences in a log, or else its end."""
-    return [line[line.index("Comity:") :][:400] for line in said.splitlines() if "Comity:" in line][
+    return [line[line.index("Comity:") :][:400] for line in output.splitlines() if "Comity:" in line][
         -2:
-    ] or said[-1200:]
+    ] or output[-1200:]

@@ -72,6 +72,6 @@ def stop_all() -> None:
 
 def in_engines(*dialects: str) -> Iterator[Any]:
     """Parameters for tests. Only DuckDB is quick, and one worker runs all tests of another engine."""
-    for each in dialects:
-        marks = () if each == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(each))
-        yield pytest.param(each, marks=(*marks, FAKESNOW_WARNS) if each == "snowflake" else marks)
+    for dialect in dialects:
+        marks = () if dialect == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(dialect))
+        yield pytest.param(dialect, marks=(*marks, FAKESNOW_WARNS) if dialect == "snowflake" else marks)
