@@ -21,7 +21,7 @@ from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import AskAgain
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import own_heads
 from comity.node.core.service import PULL_TIMEOUT_S, Service
 from comity.node.core.vouching import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
@@ -275,7 +275,7 @@ def _taken(collection: Collection, member: str, answer: object) -> AskVoucherFra
 
 async def carry(service: Service) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
-    core, borders = service.core, dict[Core, _Border]()
+    core, borders = service.core, dict[CoalitionCore, _Border]()
     called, changed, looked_at = service.vouchers_wanted(), None, 0.0
     while True:
         is_called, called = called.is_set(), service.vouchers_wanted()
@@ -297,11 +297,11 @@ async def carry(service: Service) -> None:
             await called.wait()
 
 
-def _waiting(core: Core) -> list[bytes]:
+def _waiting(core: CoalitionCore) -> list[bytes]:
     """The intents whose first ask waits for vouchers."""
     return [each.intent.id for each in core.requester.under_way() if each.collects and not each.asks]
 
 
-def _ask(core: Core, intent: bytes) -> None:
+def _ask(core: CoalitionCore, intent: bytes) -> None:
     if (pursuit := core.requester.peek(intent)) is not None and not pursuit.asks:
         core.request(AskAgain(intent))

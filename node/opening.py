@@ -21,7 +21,7 @@ from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
 from comity.node.coalition.reach_notes import ReachKeeper, reach_of
 from comity.node.core.coalitions import set_back
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.lost_records import MARGIN_S, lost_since
 from comity.node.core.own_log import OwnLog, controls
@@ -131,7 +131,7 @@ def read_membership(first: HomeContents, home: Home) -> HomeContents:
 
 def open_core(
     make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: HomeContents
-) -> Core:
+) -> CoalitionCore:
     """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
 
     Raises:
@@ -158,8 +158,8 @@ def open_core(
 
 
 def open_cores(
-    open_one: Callable[[HomeContents], Core], house: HomeContents, failed: Mapping[Home, str]
-) -> tuple[list[tuple[HomeContents, Core]], dict[Home, str]]:
+    open_one: Callable[[HomeContents], CoalitionCore], house: HomeContents, failed: Mapping[Home, str]
+) -> tuple[list[tuple[HomeContents, CoalitionCore]], dict[Home, str]]:
     """Open the coalitions of a home. Return those that are open, and for each other one the reason.
 
     Args:
@@ -171,7 +171,7 @@ def open_cores(
     houses = [each for each in (house, *house.further) if each.home not in failed]
     if not house.home.has_several:
         return [(house, open_one(house))], {}
-    cores: dict[Home, Core] = {}
+    cores: dict[Home, CoalitionCore] = {}
     errors: dict[Home, Exception] = dict(house.unreadable)
 
     def attempt(contents: HomeContents) -> None:
@@ -218,7 +218,7 @@ class _HomeCore(WatchedCore):
         return admission
 
 
-def note_reach(core: Core) -> None:
+def note_reach(core: CoalitionCore) -> None:
     """Bring the note of a coalition's reach up to date. Runs in the worker's thread.
 
     Raises:
@@ -248,7 +248,9 @@ def _has_run_before(house: HomeContents) -> bool:
     return house.home.has_run.exists() or len({decode_body(each, NodeCertificate).key for each in own}) > 1
 
 
-def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None) -> Core:
+def build_core(
+    house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None
+) -> CoalitionCore:
     """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
 
     Raises:
@@ -314,7 +316,7 @@ def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics
     return core
 
 
-def _connect_clearance(core: Core, home: Home) -> None:
+def _connect_clearance(core: CoalitionCore, home: Home) -> None:
     """Give a core its answers that need clearance. Without them it gives no key, no word and no rollback."""
     core.give_keys = partial(keys.for_peer, core, home)
     core.give_word = partial(vouchers.for_carrier, core)

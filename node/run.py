@@ -29,7 +29,7 @@ from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.invitations import Hosting, Invitations
 from comity.node.coalition.reach_notes import reach_of, write_note
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.gossiping import Gossiping
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import Attendance
@@ -259,7 +259,7 @@ class _Node:
     worker: Worker
     metrics: Metrics
     nursery: trio.Nursery
-    open: Callable[[HomeContents], Core]
+    open: Callable[[HomeContents], CoalitionCore]
     agent_requests: AgentRequests
     failed: dict[Home, str]
     has_given_up: bool = False
@@ -307,7 +307,7 @@ class _Node:
         self._served.set()
         self.nursery.start_soon(self._follow_joins)
 
-    def _add(self, house: HomeContents, core: Core) -> Service:
+    def _add(self, house: HomeContents, core: CoalitionCore) -> Service:
         """Put a core beside the others. Runs in the worker's thread."""
         service, others = Service(core, self.worker), list(self._services.values())
         if others:

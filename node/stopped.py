@@ -10,7 +10,7 @@ from functools import partial
 
 from comity.node.clock import SystemClock
 from comity.node.coalition.reach_notes import reach_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import write_control
 from comity.node.home.home import Home
 from comity.node.maintenance.audit_mode import follow_audit_mode, why_unable
@@ -23,7 +23,7 @@ from comity.protocol.errors import ConfigError
 
 
 @contextmanager
-def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, Core]]:
+def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, CoalitionCore]]:
     """Take the stores, begin their logs and sign the audit mode, as a start does. Nothing is sent.
 
     Args:
@@ -41,7 +41,7 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
             if path not in stores and path.exists():
                 stores[path] = stack.enter_context(closing(Store(path)))
 
-        def open_one(one: HomeContents) -> Core:
+        def open_one(one: HomeContents) -> CoalitionCore:
             if paths[one.home] not in stores:
                 raise ConfigError(f"there is no store {paths[one.home]}")
             return open_core(

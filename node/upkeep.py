@@ -16,7 +16,7 @@ from comity.node.api.period_ends import end_periods_within
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
 from comity.node.intents.runs.holding import withdraw_overtaken
@@ -48,7 +48,7 @@ class Upkeep:
     """Follows the governance records of one coalition."""
 
     house: HomeContents
-    core: Core
+    core: CoalitionCore
     service: Service
     transport: RunningTransport
     _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])

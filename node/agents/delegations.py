@@ -10,7 +10,7 @@ from comity.attestation.authority.verification import verify
 from comity.attestation.machines.gathering import chain_of
 from comity.node.client.agent_forms import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import requests_of, start_of_day, suspended_until
 from comity.node.facts.revocations import credential_state
 from comity.node.facts.unconfirmed import require_confirmed
@@ -34,10 +34,10 @@ TICKET_AGE_S: Final = 300
 class Agent:
     """The agent that makes a call, with its credential in each coalition for which it has signed."""
 
-    credentials: dict[Core, VerifiedRecord[Credential]]
+    credentials: dict[CoalitionCore, VerifiedRecord[Credential]]
 
     @property
-    def core(self) -> Core:
+    def core(self) -> CoalitionCore:
         return next(iter(self.credentials))
 
     @property
@@ -61,7 +61,7 @@ class Agent:
     def reads(self, asset: str) -> bool:
         return self.covers(extract_of(self.first.member, asset))
 
-    def may_know(self, core: Core, asset: str) -> bool:
+    def may_know(self, core: CoalitionCore, asset: str) -> bool:
         """Whether its credential in one coalition lets it read or make an asset."""
         patterns = self.credentials[core].body.assets if core in self.credentials else ()
         names = asset, extract_of(self.first.member, asset)
@@ -113,7 +113,7 @@ class Agent:
         requests_of(self.core).save(request)
 
 
-def agent_of(core: Core, form: AgentForm) -> Agent:
+def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
     """The agent whose key has signed this call, just now and for the first time.
 
     Raises:
@@ -132,14 +132,14 @@ def agent_of(core: Core, form: AgentForm) -> Agent:
     return agent
 
 
-def agent_under(core: Core, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
+def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
     """The agent that has signed some tickets, and the tickets.
 
     Raises:
         ValueError, DecodeError, VerificationError: they are not the tickets of one agent of this organization.
     """
     cores = {each.coalition: each for each in core.coalitions}
-    credentials: dict[Core, VerifiedRecord[Credential]] = {}
+    credentials: dict[CoalitionCore, VerifiedRecord[Credential]] = {}
     tickets: list[VerifiedRecord[LaunchTicket]] = []
     for record in tickets_in(base64.b64decode(text, validate=True))[: len(cores)]:
         there = cores.get(record.header.coalition or b"", core)

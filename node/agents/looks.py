@@ -24,7 +24,7 @@ from comity.node.clearance.request import Request
 from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
 from comity.node.client.pool_client import unsealed
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
 from comity.node.facts.looks import classes_to_look
@@ -95,7 +95,7 @@ async def _of_table(service: Service, runners: Runners, record: SignedRecord, no
     return done.parts
 
 
-def _of_answer(core: Core, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
+def _of_answer(core: CoalitionCore, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
     """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
     cleared = _admitted(core, record, now)
     if not is_answer(cleared.request.versions[0][1].body.asset):
@@ -139,7 +139,7 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
     raise Refused("data_unreadable", "this node keeps no figures of this version")
 
 
-def _admitted(core: Core, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
+def _admitted(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
     """The clearance of the version whose rows a request may have."""
     header = record.header
     try:

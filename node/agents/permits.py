@@ -25,7 +25,7 @@ from comity.node.clearance.request import Remedy, Request, permits_of
 from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Permitted
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.core.service import Service
 from comity.node.facts.agents import requests_of
@@ -189,7 +189,7 @@ class PermittedCall:
                 await self.service.changed(intent).wait()
 
 
-def _is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
+def _is_current(core: CoalitionCore, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
     """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
     try:
         parts = shares.drafted(core, with_lists(core, step), defaults)
@@ -200,14 +200,14 @@ def _is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -
     return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
 
-def _newest_lists(core: Core, step: StepForm, realm: str) -> list[Slot | None]:
+def _newest_lists(core: CoalitionCore, step: StepForm, realm: str) -> list[Slot | None]:
     """The newest version of each list that rules can apply to the outputs of a step."""
     names = (asset_id(core, each.asset) for each in with_lists(core, replace(step, inputs=[])).inputs)
     versions = (newest_version(core.coalitions, name, "", realm) for name in names)
     return [each.slot if each is not None else None for each in versions]
 
 
-def _standing(core: Core, intent: bytes) -> StepAnswer:
+def _standing(core: CoalitionCore, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     said, is_stale = decisions.answer(core, intent), False
     for coalition, own in together(core, intent) if said.outcome in PERMITTED else ():
@@ -223,7 +223,7 @@ def _standing(core: Core, intent: bytes) -> StepAnswer:
     return StepAnswer(said.intent, "defer") if is_stale else said
 
 
-def _is_judged_otherwise(core: Core, pursuit: Pursuit) -> bool:
+def _is_judged_otherwise(core: CoalitionCore, pursuit: Pursuit) -> bool:
     """Whether new records or the time have changed this node's own vote. Approvals end, and rules may read the hour."""
     own = pursuit.votes.get(core.identity.member)
     if own is None:
@@ -233,7 +233,7 @@ def _is_judged_otherwise(core: Core, pursuit: Pursuit) -> bool:
     return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
 
 
-def clear_extract(core: Core, extract: StepAnswer) -> Cleared[Literal["extract"]]:
+def clear_extract(core: CoalitionCore, extract: StepAnswer) -> Cleared[Literal["extract"]]:
     """Clear the rows of an extract for its agent.
 
     Raises:

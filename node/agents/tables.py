@@ -28,7 +28,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Described, Opened
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import obligation_for_bridge
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here
@@ -64,14 +64,14 @@ class Table:
     asset: str
     versions: dict[str, Version]
 
-    def records(self) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
+    def records(self) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
         """One record of each version, with the core that holds it."""
         return [next(iter(each.records.items())) for each in self.versions.values()]
 
-    def newest(self) -> tuple[Core, VerifiedRecord[Actuation]]:
+    def newest(self) -> tuple[CoalitionCore, VerifiedRecord[Actuation]]:
         return max(self.records(), key=lambda pair: pair[1].header.at)
 
-    def cores(self) -> frozenset[Core]:
+    def cores(self) -> frozenset[CoalitionCore]:
         return frozenset(core for each in self.versions.values() for core in each.records)
 
     def ids(self) -> list[str]:
@@ -125,7 +125,7 @@ def partitions_of(agent: Agent, asset: str) -> list[str]:
     return _partitions(agent.core, asset, agent.realm)
 
 
-def _partitions(core: Core, asset: str, realm: str) -> list[str]:
+def _partitions(core: CoalitionCore, asset: str, realm: str) -> list[str]:
     heads = (standing_heads(holder, asset, realm=realm) for holder in core.coalitions)
     return sorted({head.partition for some in heads for head in some})
 
@@ -135,7 +135,7 @@ def versions_of(agent: Agent, asset: str) -> Table | None:
     return newest_table(agent.core, asset, agent.realm)
 
 
-def newest_table(core: Core, asset: str, realm: str) -> Table | None:
+def newest_table(core: CoalitionCore, asset: str, realm: str) -> Table | None:
     cores, keys = list(core.coalitions), _partitions(core, asset, realm)
     found = {key: version for key in keys if (version := newest_version(cores, asset, key, realm))}
     if "" in found and len(found) > 1:
@@ -167,7 +167,7 @@ def table_of(agent: Agent, asset: str) -> Table:
     return table
 
 
-def require_usable(core: Core, table: Table) -> None:
+def require_usable(core: CoalitionCore, table: Table) -> None:
     """Raises: Refused: `table_unusable`: no extract can be made of the table."""
     asset, name = table.asset, named_here(core, table.asset)
     contents = [made.body.content for _, made in table.records()]
@@ -211,7 +211,7 @@ def assets_named(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[lis
         yield parts, whole if is_there else folded().get(whole.lower()) or folded().get(short.lower(), short)
 
 
-def sql_name(core: Core, asset: str) -> str:
+def sql_name(core: CoalitionCore, asset: str) -> str:
     return '"' + named_here(core, asset).replace('"', '""') + '"'
 
 

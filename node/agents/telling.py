@@ -30,7 +30,7 @@ from comity.node.client.agent_forms import (
 from comity.node.client.forms import ExplainAnswer, StepAnswer, TermForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.entitlements import classes_held
@@ -121,7 +121,7 @@ def with_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:
     return replace(table, columns=[replace(each, type=types.get(each.name, "")) for each in table.columns])
 
 
-def newest_of(agent: Agent, name: str) -> tuple[Core, bytes]:
+def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
     """The newest version of an asset that an agent may read or make, in a coalition in which it may.
 
     Raises:
@@ -139,7 +139,7 @@ def newest_of(agent: Agent, name: str) -> tuple[Core, bytes]:
     return known[0], newest.records[known[0]].id
 
 
-def why_made(core: Core, version: bytes) -> WhyAnswer:
+def why_made(core: CoalitionCore, version: bytes) -> WhyAnswer:
     """The votes under which a version was made, as far as they are held here."""
     made = core.holdings.get(version, Actuation)
     permitted = read_version(made.body, core.holdings.get) if made is not None else None
@@ -155,7 +155,7 @@ def why_made(core: Core, version: bytes) -> WhyAnswer:
     )
 
 
-def lineage_of(agent: Agent, core: Core, version: bytes) -> LineageAnswer:
+def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnswer:
     """The assets behind a version that an agent may read or make. The others are neither named nor counted."""
     found = ancestry.lineage(core, version)
     rows = [row for row in found["actuations"] if _is_told(agent, row["asset"], row["actuation"])]

@@ -17,7 +17,7 @@ from comity.attestation.authority.verification import verify
 from comity.node.api.context import In, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.audit_forms import FETCH_S, FetchForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.protocol.bundle import close
 from comity.protocol.envelope import decode_record
@@ -76,7 +76,7 @@ async def checkpoint(at: In) -> Response:
     return json_answer({"cosigned": sorted(asked.keys() - problems), "problems": problems})
 
 
-def _missing(core: Core, ids: list[bytes]) -> tuple[bytes, ...]:
+def _missing(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
     return close(ids, core.holdings.get)[1]
 
 
@@ -119,7 +119,7 @@ async def _answer(service: Service, member: str, request: Request) -> Answer | N
         return None
 
 
-def _described(core: Core, records: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
+def _described(core: CoalitionCore, records: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
     """Describe the genuine intents among some records, and take them from those that are lacking."""
     found: list[MissingIntent] = []
     for data in records:

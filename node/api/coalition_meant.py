@@ -6,13 +6,13 @@ import string
 from collections.abc import Sequence
 
 from comity.node.client.coalition_choice import Belonging, chosen
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.targets import ID_DIGITS_MIN, ids_from, slots_of
 from comity.protocol.identifiers import DIGEST_BYTES
 
 
-def core_named(core: Core, named: str) -> Core:
+def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
     """The core of the coalition with a name or an id.
 
     Raises:
@@ -29,7 +29,7 @@ def core_named(core: Core, named: str) -> Core:
     return cores[one]
 
 
-def core_knowing(core: Core, subject: str) -> Core:
+def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
     """The core of the only coalition that knows a record, an asset or a run. Without a subject, every one fits.
 
     Raises:
@@ -47,12 +47,12 @@ def core_knowing(core: Core, subject: str) -> Core:
     return _among([each for each in present if each.is_alone][:1] or present)
 
 
-def _among(cores: Sequence[Core]) -> Core:
+def _among(cores: Sequence[CoalitionCore]) -> CoalitionCore:
     by_belonging = {each.coalitions.belonging(each): each for each in cores}
     return by_belonging[chosen(list(by_belonging))]
 
 
-def cores_knowing(core: Core, subject: str) -> list[Core]:
+def cores_knowing(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
     """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
     if not subject.isprintable():
         return []
@@ -68,7 +68,7 @@ def cores_knowing(core: Core, subject: str) -> list[Core]:
     ]
 
 
-def _covers(core: Core, name: str) -> bool:
+def _covers(core: CoalitionCore, name: str) -> bool:
     """Whether a policy covers an asset that a member makes."""
     return governs(core, name) and core.holdings.epoch.writer_of(asset_id(core, name)) is not None
 
@@ -77,7 +77,7 @@ def _is_id(subject: str) -> bool:
     return len(subject) >= ID_DIGITS_MIN and set(subject.lower()) <= set(string.hexdigits)
 
 
-def _holds(core: Core, subject: str) -> bool:
+def _holds(core: CoalitionCore, subject: str) -> bool:
     if core.store.intents(run=subject, limit=1):
         return True
     return _is_id(subject) and len(subject) <= 2 * DIGEST_BYTES and bool(ids_from(core, subject.lower()))

@@ -21,7 +21,7 @@ from comity.node.client.forms import (
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.problems import id_in_form
 from comity.node.coalition.reach_notes import NOTE_BYTES_MAX
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by, state_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.published_assets import all_partner_assets
@@ -31,7 +31,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent
 
 
-def require_none_out(core: Core, asked: object) -> None:
+def require_none_out(core: CoalitionCore, asked: object) -> None:
     """Check a request of the bridge. `asked` is its form, or the id of an intent as bytes.
 
     Raises:
@@ -57,7 +57,7 @@ def require_none_out(core: Core, asked: object) -> None:
             pass
 
 
-def remembered_partner_assets(core: Core, home: Home) -> list[PartnerAsset]:
+def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAsset]:
     """The assets of partners, with those that were last seen in coalitions that are out.
 
     Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.
@@ -76,7 +76,7 @@ def remembered_partner_assets(core: Core, home: Home) -> list[PartnerAsset]:
     return rows
 
 
-def _require_intent(core: Core, intent: bytes) -> None:
+def _require_intent(core: CoalitionCore, intent: bytes) -> None:
     every = core.coalitions
     ids = [intent, *map(bytes.fromhex, state_of(every.holder(intent, core), intent).together_with)]
     held = [(holder := every.holder(each, core), holder.holdings.get(each)) for each in ids]

@@ -26,7 +26,7 @@ from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
 from comity.node.client.problems import Problem, Refused, id_in_form
 from comity.node.coalition.invitations import Invitations
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.core.witnessing import Witnessing
@@ -122,7 +122,7 @@ class RequestContext:
     repeats_s: float | None = None
 
     @property
-    def core(self) -> Core:
+    def core(self) -> CoalitionCore:
         """The core. Only use it in the worker's thread, through `answer` or the service."""
         return self.service.core
 
@@ -138,7 +138,7 @@ class RequestContext:
             for core in self.core.coalitions:
                 await self.service.call(require_within, core, self.worker, asked)
 
-    def of(self, core: Core) -> RequestContext:
+    def of(self, core: CoalitionCore) -> RequestContext:
         """The same request, in another coalition of the node.
 
         Raises:

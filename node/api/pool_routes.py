@@ -25,14 +25,14 @@ from comity.node.client.pool_forms import (
     QuestionForm,
 )
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.pooling import asking, showing
 
 routes = routes_for("bridge")
 operator_routes = routes_for("operator")
 
 
-async def _meant(at: RequestContext, request: Request) -> list[Core]:
+async def _meant(at: RequestContext, request: Request) -> list[CoalitionCore]:
     """The coalition that a request names, or else all."""
     if request.headers.get(COALITION):
         return [(await at.meant(request)).core]
@@ -45,7 +45,7 @@ async def _with_table(
 ) -> RequestContext:
     """The same request, in the only coalition whose policy describes a table."""
 
-    def having(cores: list[Core]) -> Core:
+    def having(cores: list[CoalitionCore]) -> CoalitionCore:
         holders = [core for core in cores if table in tables_in_force(core.holdings)]
         if or_offer:
             holders = [

@@ -18,7 +18,7 @@ from comity.node.client.problems import NAMED_MAX
 from comity.node.coalition.governance_files import PolicySource, read_policy
 from comity.node.coalition.near_names import NearNames
 from comity.node.coalition.protections import GOVERN, Comparison
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.intents.drafting.authorities import PREVIEW, realm_foreseen
@@ -48,7 +48,9 @@ class ProjectRules:
         self._names: dict[bytes, NearNames] = {}
         self._told = deque[int](maxlen=TOLD_MAX)
 
-    def check(self, core: Core, form: StepForm, *, is_strict: bool) -> tuple[list[str], list[TermForm]]:
+    def check(
+        self, core: CoalitionCore, form: StepForm, *, is_strict: bool
+    ) -> tuple[list[str], list[TermForm]]:
         """The warnings for a step's log, and the causes for which it must not run."""
         if form.follows:
             return [], []
@@ -68,7 +70,7 @@ class ProjectRules:
         self._told.extend(hash((form.run, text)) for text in new)
         return new
 
-    def _near_names(self, core: Core, form: StepForm) -> Iterator[str]:
+    def _near_names(self, core: CoalitionCore, form: StepForm) -> Iterator[str]:
         policies = (held for coalition in core.coalitions.present() for held in coalition.policies)
         self._names = {
             held.digest: self._names.get(held.digest) or NearNames(held.policy) for held in policies
@@ -79,11 +81,11 @@ class ProjectRules:
                 yield warnings[0]
 
 
-def _outputs(core: Core, form: StepForm) -> list[str]:
+def _outputs(core: CoalitionCore, form: StepForm) -> list[str]:
     return [asset_id(core, name) for name in sorted({output.asset for output in form.outputs})]
 
 
-def _causes(core: Core, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
+def _causes(core: CoalitionCore, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
     if not form.outputs:
         return
     effect = "Comity cannot tell what the edit would withhold"
@@ -93,7 +95,7 @@ def _causes(core: Core, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
         yield TermForm("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
 
 
-def _gains(core: Core, form: StepForm, comparison: Comparison) -> Iterator[str]:
+def _gains(core: CoalitionCore, form: StepForm, comparison: Comparison) -> Iterator[str]:
     inherited = comparison.classes_gained(
         asset_id(core, name) for name in {read.asset for read in form.inputs}
     )
@@ -103,7 +105,7 @@ def _gains(core: Core, form: StepForm, comparison: Comparison) -> Iterator[str]:
             yield f"For {named_here(core, asset)} the edit would: {'; '.join(phrases)}"
 
 
-def _edits(core: Core, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
+def _edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
     # A developer's node takes the project's rules by itself, and adapts them.
     if not policies or usual_realm(core).startswith(PREVIEW):
         return
@@ -118,7 +120,7 @@ def _edits(core: Core, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
             yield edit
 
 
-def _edit(texts: PolicyTexts, cores: Sequence[Core]) -> _Edit | None:
+def _edit(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
     """Compare a policy with the coalitions that it may belong to. The organization's own coalition goes first."""
     source = _compiled(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_alone)
@@ -162,11 +164,11 @@ def _compiled(path: str, files: tuple[tuple[str, str], ...]) -> PolicySource | s
     return source
 
 
-def _policies(core: Core, epoch: Epoch) -> dict[str, Policy]:
+def _policies(core: CoalitionCore, epoch: Epoch) -> dict[str, Policy]:
     records = filter(None, (core.holdings.with_body("policy", digest) for digest in epoch.policies))
     return {held.record.header.name: held.body for held in records if is_a(held, Policy)}
 
 
-def _command(core: Core) -> str:
+def _command(core: CoalitionCore) -> str:
     is_default = [other for other in core.coalitions.present() if other.is_alone] == [core]
     return "comity policy publish" + ("" if is_default else f" --coalition {shlex.quote(core.name)}")

@@ -29,7 +29,7 @@ from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.operations import Made
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
 from comity.node.coalition import proposing
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.statements import statement_shown
 from comity.node.facts import targets
 from comity.node.views import lineage as ancestry
@@ -106,7 +106,7 @@ Chosen: TypeAlias = Annotated[Selection, Made(_selection)]
 
 
 async def _listed(
-    at: RequestContext, entries: Callable[[Core, Selection], Listed], chosen: Selection
+    at: RequestContext, entries: Callable[[CoalitionCore, Selection], Listed], chosen: Selection
 ) -> Response:
     """Answer with one page of a list."""
     page = await at.service.call(entries, at.core, chosen)

@@ -14,7 +14,7 @@ from comity.attestation.judgement.evidence import challengers_needed
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.challenges import RENEW_S, taken_challenge
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
@@ -153,7 +153,7 @@ async def _hear_witnesses(service: Service) -> None:
             await trio.sleep(CONNECTED_EVERY_S)
 
 
-def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
+def _is_attested_in(core: CoalitionCore, forms: Iterable[StepForm]) -> bool:
     """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
     governance = core.holdings.governance() if is_challenged(core) else None
     measured = [form for form in forms if form.context is not None and form.outputs]
@@ -181,13 +181,13 @@ class InputSlot:
     known: bool
 
 
-def _slot(core: Core, name: str, partition: str, realm: str) -> InputSlot:
+def _slot(core: CoalitionCore, name: str, partition: str, realm: str) -> InputSlot:
     asset = asset_id(core, name)
     known = bool(standing_heads(core, asset, partition, realm))
     return InputSlot(asset, partition, realm, known)
 
 
-def _read_slots(core: Core, form: ReadForm) -> list[InputSlot]:
+def _read_slots(core: CoalitionCore, form: ReadForm) -> list[InputSlot]:
     """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
     is_known = not core.coalitions.are_several or governs(core, form.asset)
     return [_slot(core, form.asset, form.partition, reads.read_in(core, form))] if is_known else []
@@ -213,7 +213,7 @@ async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:
             nursery.start_soon(fetch, slot)
 
 
-def _partner_inputs(core: Core, forms: Iterable[StepForm]) -> list[InputSlot]:
+def _partner_inputs(core: CoalitionCore, forms: Iterable[StepForm]) -> list[InputSlot]:
     """The governed inputs of some steps that other members write, each once."""
     governance = core.holdings.governance()
     slots: dict[tuple[str, str, str], InputSlot] = {}
@@ -242,7 +242,7 @@ def _is_final(answered: StepAnswer) -> bool:
     return answered.outcome not in UNSETTLED
 
 
-def defaults_of(core: Core, config: Config) -> Defaults:
+def defaults_of(core: CoalitionCore, config: Config) -> Defaults:
     """The values for fields that a step leaves empty."""
     return Defaults(purpose=config.purpose, credential=automation_of(core))
 

@@ -12,7 +12,7 @@ from comity.node.api.context import At, In, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.home import data_keys, subject_indexes
 from comity.node.intents.work.periods import index_salts
 from comity.node.views.indexed_versions import indexed_page
@@ -54,7 +54,7 @@ async def versions(
     return await at.answer(indexed_page, at.core, asset, after)
 
 
-def _intent_of(core: Core, start: str) -> bytes:
+def _intent_of(core: CoalitionCore, start: str) -> bytes:
     """The intent of a start of this organization.
 
     Raises:

@@ -24,7 +24,7 @@ from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchForm
 from comity.node.client.pool_forms import QuestionForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.held_runs import HeldRun, held_run
 from comity.node.facts.unnamed_runs import realm_under
@@ -38,7 +38,7 @@ from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.pooling.records import POOLED
 
 
-def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
+def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> None:
     """Check a request of a worker. `asked` is its form, or the id of an intent as bytes.
 
     Raises:
@@ -74,7 +74,7 @@ def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
             raise TypeError(f"no bounds are known for {type(asked).__name__}")
 
 
-def is_within(core: Core, worker: WorkerToken, asked: object) -> bool:
+def is_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
     """Whether a worker may ask for this."""
     try:
         require_within(core, worker, asked)
@@ -83,19 +83,21 @@ def is_within(core: Core, worker: WorkerToken, asked: object) -> bool:
     return True
 
 
-def _require_work(core: Core, worker: WorkerToken, asked: StartForm | DiscardForm | ActuationForm) -> None:
+def _require_work(
+    core: CoalitionCore, worker: WorkerToken, asked: StartForm | DiscardForm | ActuationForm
+) -> None:
     for form in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
         _require_intent(core, worker, id_in_form(form.intent, "intent"))
         _require_assets(core, worker, (form.asset,))
 
 
-def _require_step(core: Core, worker: WorkerToken, form: StepForm) -> None:
+def _require_step(core: CoalitionCore, worker: WorkerToken, form: StepForm) -> None:
     if form.outputs and not is_observed(core, form) and is_governed(core, form):
         _require_assets(core, worker, (output.asset for output in form.outputs))
         _require_realm(worker, realm_foreseen(core, form.credential, form.ticket))
 
 
-def _require_intent(core: Core, worker: WorkerToken, intent: bytes) -> None:
+def _require_intent(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
     """If the intent is not held here, the route says so."""
     record = core.holdings.get(intent, Intent)
     if record is None:
@@ -106,14 +108,14 @@ def _require_intent(core: Core, worker: WorkerToken, intent: bytes) -> None:
     _require_realm(worker, realm_under(credential.body) if credential is not None else record.header.realm)
 
 
-def _require_version(core: Core, worker: WorkerToken, version: bytes) -> None:
+def _require_version(core: CoalitionCore, worker: WorkerToken, version: bytes) -> None:
     made = core.holdings.get(version, Actuation)
     if made is not None:
         _require_assets(core, worker, (made.body.asset,))
         _require_intent(core, worker, made.body.intent)
 
 
-def _require_held(core: Core, worker: WorkerToken, held: HeldRun | None) -> None:
+def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None) -> None:
     for step in held.steps if held is not None else ():
         if step.intent:
             _require_intent(core, worker, bytes.fromhex(step.intent))
@@ -122,7 +124,7 @@ def _require_held(core: Core, worker: WorkerToken, held: HeldRun | None) -> None
             _require_realm(worker, step.realm)
 
 
-def _require_refusal(core: Core, worker: WorkerToken, form: RefusalForm) -> None:
+def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm) -> None:
     _require_assets(core, worker, form.assets)
     known = _read_in(core, worker, form.run) if form.inputs else frozenset[bytes]()
     for read in form.inputs:
@@ -131,7 +133,7 @@ def _require_refusal(core: Core, worker: WorkerToken, form: RefusalForm) -> None
             _require_assets(core, worker, (made.body.asset,))
 
 
-def _read_in(core: Core, worker: WorkerToken, run: str) -> frozenset[bytes]:
+def _read_in(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
     """The versions that the worker's intents of a run rest on."""
     # No other id belongs to a run, and the store could not look for it.
     rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
@@ -139,7 +141,7 @@ def _read_in(core: Core, worker: WorkerToken, run: str) -> frozenset[bytes]:
     return frozenset[bytes]().union(*(intent.body.inputs() for intent in intents if intent is not None))
 
 
-def _require_assets(core: Core, worker: WorkerToken, names: Iterable[str]) -> None:
+def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[str]) -> None:
     for asset in (asset_id(core, name) for name in names):
         if not worker.covers(asset):
             raise Refused(

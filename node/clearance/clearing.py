@@ -10,7 +10,7 @@ from comity.node.clearance import table
 from comity.node.clearance.request import HeldPermit, Remedy, Request, U_co, Unmet, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.worker import running_call
 from comity.node.facts.permit_use import unused_permit
 from comity.node.facts.results import Made
@@ -73,7 +73,7 @@ def clear(request: Request[U]) -> Cleared[U]:
     return Cleared(request, _SEAL)
 
 
-def why_not_read(core: Core, made: Made) -> list[TermForm]:
+def why_not_read(core: CoalitionCore, made: Made) -> list[TermForm]:
     """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
     try:
         causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, made)]))]
@@ -82,7 +82,7 @@ def why_not_read(core: Core, made: Made) -> list[TermForm]:
     return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
 
 
-def may_roll_back_to(core: Core, earlier: Made) -> bool:
+def may_roll_back_to(core: CoalitionCore, earlier: Made) -> bool:
     return not any(unmet_by(Request("rollback", core, [(core, earlier)])))
 
 
@@ -93,7 +93,7 @@ def needs_new_decision(held: HeldPermit) -> bool:
     )
 
 
-def why_not_begun(core: Core, intent: VerifiedRecord[Intent]) -> set[str]:
+def why_not_begun(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
     """The codes for which an unused permit needs a new decision before its time. Missing records are no cause."""
     permit = unused_permit(core, intent)
     if permit is None:

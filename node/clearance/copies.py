@@ -16,7 +16,7 @@ from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Remedy, Request, Unmet
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import named_here
 from comity.node.facts.results import (
     WAITING_MAX,
@@ -32,7 +32,7 @@ from comity.node.store.rows import Head
 
 
 def copy_request(
-    core: Core, made: Made, receiver: str, *, in_clear: bool = False
+    core: CoalitionCore, made: Made, receiver: str, *, in_clear: bool = False
 ) -> Request[Literal["copy"]]:
     return Request("copy", core, [(core, made)], receiver=receiver, in_clear=in_clear)
 
@@ -93,13 +93,13 @@ class Result:
     last_approved: Made | None = None
 
 
-def all_results(core: Core) -> Iterator[Result]:
+def all_results(core: CoalitionCore) -> Iterator[Result]:
     """The results of all partitions of own assets."""
     for head in own_slots(core):
         yield from results_in(core, head)
 
 
-def results_in(core: Core, head: Head) -> Iterator[Result]:
+def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
     """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
     lasts: dict[str, Made | None] = {}
     for made in islice(versions_in(core, head), WAITING_MAX):
@@ -112,7 +112,7 @@ def results_in(core: Core, head: Head) -> Iterator[Result]:
             return
 
 
-def results_of(core: Core, made: Made) -> list[Result]:
+def results_of(core: CoalitionCore, made: Made) -> list[Result]:
     """The result for each recipient of an own version.
 
     Raises:
@@ -125,14 +125,14 @@ def results_of(core: Core, made: Made) -> list[Result]:
     return [result_of(core, made, to) for to in recipients]
 
 
-def result_of(core: Core, made: Made, to: str) -> Result:
+def result_of(core: CoalitionCore, made: Made, to: str) -> Result:
     last = last_copied(core, made, to)
     if is_copied(core, made, to):
         return Result(made, to, "copied", Lacking(), last_approved=last)
     return _uncopied(core, made, to, last)
 
 
-def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
+def _uncopied(core: CoalitionCore, made: Made, to: str, last: Made | None) -> Result:
     request = copy_request(core, made, to)
     unmet = list(unmet_by(request))
     lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
@@ -142,7 +142,7 @@ def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
     return Result(made, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
 
 
-def look_request(core: Core, made: Made) -> Request[Literal["look"]]:
+def look_request(core: CoalitionCore, made: Made) -> Request[Literal["look"]]:
     """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
     requests = [
         Request("look", core, [(core, made)], receiver=result.to) for result in results_of(core, made)
@@ -150,7 +150,7 @@ def look_request(core: Core, made: Made) -> Request[Literal["look"]]:
     return min(requests, key=lambda request: any(unmet_by(request)))
 
 
-def why_no_look(core: Core, made: Made) -> str:
+def why_no_look(core: CoalitionCore, made: Made) -> str:
     """The reason why nobody may see the rows of a result now; empty if an approver may."""
     unmet = next(unmet_by(look_request(core, made)), None)
     return "" if unmet is None else reason_of(unmet)

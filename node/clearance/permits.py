@@ -12,14 +12,14 @@ from comity.attestation.machines.stricter_policies import owners_with_new_rules
 from comity.node.clearance.request import HeldPermit, Request, Unmet, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.lists import lists_named, require_lists
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.messages.terms import cause_form
 from comity.protocol.execution import Actuation, Ask, Start, Vote
 
 
-def _lapsed(core: Core, reason: str) -> Unmet:
+def _lapsed(core: CoalitionCore, reason: str) -> Unmet:
     return Unmet(TermForm("permit_expired", message=f"ask again: {reason}"), core)
 
 

@@ -11,7 +11,7 @@ from comity.attestation.machines.pooling import is_withdrawn, offer_behind, ques
 from comity.attestation.machines.releasing import COPY_DECLINED, Lacking, answers, lacking, released
 from comity.node.clearance.request import Lack, Request, Unmet, Use
 from comity.node.client.forms import TermForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.vouching import owners_withdrawn
 from comity.node.facts.assets import governance_in
 from comity.node.facts.entitlements import credential_of
@@ -50,7 +50,7 @@ def _lacked(request: Request[Use], part: Callable[[Lacking], Lacking]) -> Iterat
             yield Unmet(cause, core, made.body.asset)
 
 
-def _name_for(request: Request[Use], core: Core, made: Made) -> str:
+def _name_for(request: Request[Use], core: CoalitionCore, made: Made) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
     shared = [one for one, _ in sharing(core, made, request.receiver)]
     others = (holder for holder, _ in with_twins(core, made) if holder not in shared)
@@ -96,7 +96,7 @@ def answer_is_for_its_asker(request: Request[Use]) -> Iterator[Unmet]:
             yield Unmet(TermForm("copy_outdated", message=reason), None, made.body.asset)
 
 
-def _why_not_for(core: Core, answer: Made, receiver: str) -> str:
+def _why_not_for(core: CoalitionCore, answer: Made, receiver: str) -> str:
     for holder, twin in with_twins(core, answer):
         question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
         if question is None or offer is None:
@@ -154,7 +154,7 @@ def result_was_copied(request: Request[Use]) -> Iterator[Unmet]:
                 yield Unmet(cause, lack.core, lack.made.body.asset)
 
 
-def _times_copied(core: Core, made: Made, receiver: str) -> list[int]:
+def _times_copied(core: CoalitionCore, made: Made, receiver: str) -> list[int]:
     copies = (
         holder.holdings.get(released(holder.holdings, twin, receiver))
         for holder, twin in with_twins(core, made)

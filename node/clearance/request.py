@@ -12,7 +12,7 @@ from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.results import Made, is_result, lacking_for, merged
 from comity.node.facts.versions import findings_against, with_twins
@@ -24,17 +24,17 @@ Use: TypeAlias = Literal[
     "look", "extract", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=Use, covariant=True)
-HeldVersion: TypeAlias = tuple[Core, Made]
+HeldVersion: TypeAlias = tuple[CoalitionCore, Made]
 """The record of a version, with its coalition."""
 
 
 class HeldPermit(NamedTuple):
-    core: Core
+    core: CoalitionCore
     intent: VerifiedRecord[Intent]
     permit: VerifiedRecord[Permit]
 
 
-def permits_of(core: Core, intent: bytes) -> list[HeldPermit]:
+def permits_of(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
     """The permits of an own step, in all of its coalitions."""
     pursuits = ((holder, holder.requester.pursuit(own)) for holder, own in together(core, intent))
     return [
@@ -64,7 +64,7 @@ class Unmet:
     """
 
     cause: TermForm
-    core: Core | None = None
+    core: CoalitionCore | None = None
     asset: str = ""
     hint: str = ""
     status: int = 409
@@ -78,7 +78,7 @@ class Unmet:
 class Lack(NamedTuple):
     """The releases and agreements that one record of a version lacks for one reader."""
 
-    core: Core
+    core: CoalitionCore
     made: Made
     reader: str
     lacking: Lacking
@@ -95,7 +95,7 @@ class Request(Generic[U_co]):
     """
 
     use: U_co
-    core: Core
+    core: CoalitionCore
     versions: Sequence[HeldVersion] = ()
     permits: Sequence[HeldPermit] = ()
     receiver: str = ""

@@ -10,7 +10,7 @@ from comity.attestation.machines.stricter_policies import would_withhold
 from comity.node.clearance.request import Request, Unmet, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
 from comity.node.facts.results import Made
@@ -82,7 +82,7 @@ def no_coalition_is_skipped(request: Request[Use]) -> Iterator[Unmet]:
                 yield Unmet(TermForm("copy_outdated", message=reason), other, made.body.asset)
 
 
-def _why_needed(other: Core, core: Core, made: Made) -> str:
+def _why_needed(other: CoalitionCore, core: CoalitionCore, made: Made) -> str:
     """Why a version of one coalition needs the decision of another one, which has no record of it."""
     if not governs(other, made.body.asset):
         return ""

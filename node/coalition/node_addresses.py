@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.home.address import dial_address, is_local
 from comity.protocol.governance import Address, NodeCertificate
 from comity.protocol.limits import ADDRESSES_MAX
 from comity.protocol.verified import VerifiedRecord
 
 
-def stated_addresses(core: Core) -> dict[str, tuple[str, ...]]:
+def stated_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
     """The addresses that nodes state, by the name of the node. Those that cannot be dialled are left out.
 
     A node that has withdrawn its addresses has an empty entry.
@@ -50,7 +50,7 @@ def kept_addresses(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> t
     return stated and (listed or stated)
 
 
-def state_addresses(core: Core, addresses: tuple[str, ...]) -> None:
+def state_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
     """Publish the addresses of this node, unless its newest record says the same. They hold as long as its certificate.
 
     Without an address, the record before ends.
@@ -72,7 +72,7 @@ def state_addresses(core: Core, addresses: tuple[str, ...]) -> None:
         core.publish([author.write("address", body, now, name="address", number=number)])
 
 
-def _newest(core: Core) -> dict[str, VerifiedRecord[Address]]:
+def _newest(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
     found: dict[str, VerifiedRecord[Address]] = {}
     for record in core.holdings.every(Address):

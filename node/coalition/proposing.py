@@ -28,7 +28,7 @@ from comity.attestation.policy.guard import read_statements
 from comity.node.client.governance_forms import ProposalForm
 from comity.node.client.problems import Refused
 from comity.node.coalition.founding import signers_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.messages.escaping import named
 from comity.node.messages.terms import require_code
 from comity.protocol.envelope import SignedRecord, decode_record
@@ -49,7 +49,7 @@ _BALLOTS: Final = {
 }
 
 
-def propose(core: Core, form: ProposalForm) -> EpochProposal:
+def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
     """Take a draft with its signatures, and pass it on to the other members.
 
     Raises:
@@ -81,7 +81,7 @@ def propose(core: Core, form: ProposalForm) -> EpochProposal:
     return proposed(core, _draft(core, draft.id))
 
 
-def withdraw(core: Core, draft: bytes, reason: str) -> EpochProposal:
+def withdraw(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
     """Withdraw a proposal of this organization, or decline one of another member.
 
     Raises:
@@ -94,12 +94,12 @@ def withdraw(core: Core, draft: bytes, reason: str) -> EpochProposal:
     return proposed(core, found)
 
 
-def proposals(core: Core) -> list[EpochProposal]:
+def proposals(core: CoalitionCore) -> list[EpochProposal]:
     """All proposals of the next epoch, the oldest first."""
     return [proposed(core, draft) for draft in sorted(core.choosing.drafts, key=lambda d: d.started)]
 
 
-def proposed(core: Core, draft: Draft) -> EpochProposal:
+def proposed(core: CoalitionCore, draft: Draft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
     newest, said = core.holdings.newest, proposal_of(core.holdings, draft.verified)
     body, own = draft.verified.body, core.identity.member
@@ -131,7 +131,7 @@ def _awaited(newest: EpochState, ballots: Ballots) -> list[str]:
     return silent if 0 < taking_part < newest.quorum else []
 
 
-def _policy_changes(core: Core, before: Epoch, after: Epoch) -> str:
+def _policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
     """Name the first parts of the policies that differ; empty if this node does not hold all policies yet."""
     old, new = _policy_parts(core, before), _policy_parts(core, after)
     if old is None or new is None:
@@ -141,7 +141,7 @@ def _policy_changes(core: Core, before: Epoch, after: Epoch) -> str:
     return ", ".join(changed[:PARTS_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _policy_parts(core: Core, epoch: Epoch) -> dict[str, object] | None:
+def _policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:
     """The rules, assets and purposes of an epoch by their names, as `comity coalition show` names them."""
     parts: dict[str, object] = {}
     for digest in epoch.policies:
@@ -158,7 +158,9 @@ def _policy_parts(core: Core, epoch: Epoch) -> dict[str, object] | None:
     return parts
 
 
-def _have_changed(core: Core, kind: str, before: tuple[bytes, ...], after: tuple[bytes, ...]) -> bool:
+def _have_changed(
+    core: CoalitionCore, kind: str, before: tuple[bytes, ...], after: tuple[bytes, ...]
+) -> bool:
     """Whether records of governance say something else. A draft signs them anew, so their digests always differ."""
     old, new = ([core.holdings.with_body(kind, digest) for digest in each] for each in (before, after))
     if None in old or None in new:
@@ -167,7 +169,7 @@ def _have_changed(core: Core, kind: str, before: tuple[bytes, ...], after: tuple
     return said[0] != said[1]
 
 
-def _changes(core: Core, before: Epoch, after: Epoch) -> list[ProposedChange]:
+def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedChange]:
     """Summarize the changes of an epoch. `comity coalition show` has every rule."""
     old, new = ({member.id: member for member in epoch.members} for epoch in (before, after))
     found = [("joins", each, f"{each} joins") for each in sorted(new.keys() - old.keys())]
@@ -192,7 +194,7 @@ def _changes(core: Core, before: Epoch, after: Epoch) -> list[ProposedChange]:
     return [{"what": what, "member": member, "message": message} for what, member, message in found]
 
 
-def _draft(core: Core, draft: bytes) -> Draft:
+def _draft(core: CoalitionCore, draft: bytes) -> Draft:
     for candidate in core.choosing.drafts:
         if candidate.record.id == draft:
             return candidate
@@ -205,7 +207,7 @@ def _require_reason(reason: str) -> None:
         require_code("the reason", reason)
 
 
-def _remark(core: Core, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
+def _remark(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
     core.publish([core.identity.author.write("comment", body, core.clock.now(), subject=(draft,))])
 

@@ -22,7 +22,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from comity.node.core.core import Core
+    from comity.node.core.core import CoalitionCore
 
 NOTE_BYTES_MAX: Final = 16_777_216
 """Some hundred thousand names of assets."""
@@ -76,7 +76,7 @@ class ReachKeeper:
         self._home = home
         self._reach: Reach | None = None
 
-    def follow(self, core: Core) -> None:
+    def follow(self, core: CoalitionCore) -> None:
         """Note the policies in force, if the home has several coalitions.
 
         Raises:

@@ -15,7 +15,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
 from comity.node.core.challenges import challenge_for
 from comity.node.core.code_notes import offer_lacking
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
@@ -64,7 +64,7 @@ _COUNT_BYTES: Final = 4
 
 
 def answer_peer(
-    core: Core,
+    core: CoalitionCore,
     payload: bytes,
     peer: str = "",
     *,
@@ -99,7 +99,9 @@ def answer_peer(
     return said if isinstance(said, Brought | AskAnswerFrame) else encode_frame(said)
 
 
-def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answer | Brought | AskAnswerFrame:
+def _answer(
+    core: CoalitionCore, request: Request, peer: str, *, admitted: bool
+) -> Answer | Brought | AskAnswerFrame:
     match request:
         case AskFrame():
             return _vote(core, request, peer, admitted=admitted)
@@ -131,11 +133,11 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
 
 
-def _regained(core: Core, peer: str, lost: Lost) -> RecordsFrame:
+def _regained(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
     return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
 
 
-def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:
+def _vote(core: CoalitionCore, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:
     ask = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
     if not admitted and (len(attached) > AT_ONCE_MAX or are_dear(attached)):
@@ -150,12 +152,14 @@ def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer
     return VoteFrame(vote=said.encoded())
 
 
-def _word(core: Core, request: AskVoucherFrame) -> Answer:
+def _word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
     """A node that has not caught up may lack the record that speaks against a version."""
     return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
 
 
-def _rests_on_approval_set_aside(core: Core, ask: SignedRecord, attached: Iterable[SignedRecord]) -> bool:
+def _rests_on_approval_set_aside(
+    core: CoalitionCore, ask: SignedRecord, attached: Iterable[SignedRecord]
+) -> bool:
     """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
     body = decode_body(ask)
     named = frozenset(body.relied if isinstance(body, Ask) else ())
@@ -163,7 +167,7 @@ def _rests_on_approval_set_aside(core: Core, ask: SignedRecord, attached: Iterab
     return has_approval_set_aside(at_hand, core.holdings)
 
 
-def _page(core: Core, request: FeedFrame) -> PageFrame:
+def _page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     store = core.store
     same = request.incarnation == store.incarnation
     after = request.after if same else 0
@@ -185,7 +189,7 @@ def _page(core: Core, request: FeedFrame) -> PageFrame:
     )
 
 
-def _epochs(core: Core, request: FeedFrame) -> PageFrame:
+def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     """The next epochs of the chain, each after the commits that chose it, and no other record.
 
     The position stays at the beginning, so the peer misses nothing if it becomes a member again. The number of epochs
@@ -209,7 +213,7 @@ def _epochs(core: Core, request: FeedFrame) -> PageFrame:
     return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(told), more=more)
 
 
-def _within_frame(core: Core, records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
+def _within_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
     chosen: list[bytes] = []
     size = 0
     for record in records:
@@ -223,7 +227,9 @@ def _within_frame(core: Core, records: Iterable[SignedRecord]) -> tuple[bytes, .
     return tuple(chosen)
 
 
-def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION) -> list[SignedRecord]:
+def head_records(
+    core: CoalitionCore, asset: str, partition: str, realm: str = PRODUCTION
+) -> list[SignedRecord]:
     """The newest promoted actuation of a slot, its certificate, and the authorities over the keys in it.
 
     If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
@@ -246,7 +252,7 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
     return [found[i] for i in sorted(found)]
 
 
-def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
+def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
     """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
     pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
     if pursuit is None or requests is None:
@@ -261,7 +267,7 @@ def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
     return request.statement
 
 
-def _votes_cast(core: Core, wanted: Lost) -> VotesFrame:
+def _votes_cast(core: CoalitionCore, wanted: Lost) -> VotesFrame:
     """The answer to a peer: the intents of some of this organization's votes."""
     votes = core.store.of_kind(
         "vote",

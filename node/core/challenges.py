@@ -9,7 +9,7 @@ import os
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.evidence import tpm_named
@@ -23,7 +23,7 @@ RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
 """The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""
 
 
-def challenge_for(core: Core, request: AskChallengeFrame) -> RecordsFrame:
+def challenge_for(core: CoalitionCore, request: AskChallengeFrame) -> RecordsFrame:
     """A new challenge. It is not stored: it comes back with the ask that relies on it.
 
     Raises:
@@ -42,7 +42,7 @@ def challenge_for(core: Core, request: AskChallengeFrame) -> RecordsFrame:
     return RecordsFrame(records=(core.identity.author.write("challenge", body, core.clock.now()).encoded(),))
 
 
-def taken_challenge(core: Core, member: str, answer: bytes) -> VerifiedRecord[Challenge] | None:
+def taken_challenge(core: CoalitionCore, member: str, answer: bytes) -> VerifiedRecord[Challenge] | None:
     """Store the challenge in a member's answer. Returns None if there is none that could make evidence fresh."""
     try:
         frame = decode_answer(answer)

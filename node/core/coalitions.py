@@ -47,7 +47,7 @@ def set_back(renewing: str) -> Refused:
 class BaseCore(ABC):
     """The records of one coalition in this node. The parts of a core, and the other cores, see only this much of it.
 
-    `Core` adds the machines, and describes the arguments.
+    `CoalitionCore` adds the machines, and describes the arguments.
     """
 
     def __init__(

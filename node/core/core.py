@@ -107,7 +107,7 @@ class RecentChallenges:
         self.asked_at = 0
 
 
-class Core(BaseCore):
+class CoalitionCore(BaseCore):
     """One node in one coalition.
 
     Args:

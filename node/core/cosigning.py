@@ -14,7 +14,7 @@ from comity.attestation.logs.notes import cosign
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, signed_checkpoint
 from comity.attestation.logs.witness import continues, parse_request, two_histories, with_two_histories
 from comity.attestation.machines.nodes_in_force import certificates_in_force
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.notes import Cosigned
 from comity.protocol.accountability import Misbehaviour
 from comity.protocol.frames import CosignedFrame, CosignFrame
@@ -29,7 +29,7 @@ LOGS_MAX: Final = NOTES_MAX
 """Logs of one node that a witness keeps. It cosigns no further one: a log that it forgot could get another history."""
 
 
-def certificates(core: Core, node: str | None = None) -> list[NodeCertificate]:
+def certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
     every = sorted(
         core.holdings.every(NodeCertificate),
@@ -38,13 +38,15 @@ def certificates(core: Core, node: str | None = None) -> list[NodeCertificate]:
     return [each.body for each in every if node in (None, each.body.node)]
 
 
-def in_force(core: Core, node: str) -> list[NodeCertificate]:
+def in_force(core: CoalitionCore, node: str) -> list[NodeCertificate]:
     """The certificates of a node whose keys may sign and cosign now."""
     held = certificates_in_force(core.holdings, core.clock.now())
     return [each.body for each in held if each.body.node == node]
 
 
-def proofs_of_two_histories(core: Core) -> list[tuple[VerifiedRecord[Misbehaviour], SignedCheckpoint]]:
+def proofs_of_two_histories(
+    core: CoalitionCore,
+) -> list[tuple[VerifiedRecord[Misbehaviour], SignedCheckpoint]]:
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
     proofs = core.holdings.every(Misbehaviour)
     known = certificates(core) if proofs else []
@@ -52,7 +54,7 @@ def proofs_of_two_histories(core: Core) -> list[tuple[VerifiedRecord[Misbehaviou
     return [(each, shown) for each, shown in valid if is_in(shown.checkpoint.origin, core.coalition)]
 
 
-def seen(core: Core) -> tuple[bytes, ...]:
+def seen(core: CoalitionCore) -> tuple[bytes, ...]:
     """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
     ranked: list[tuple[int, bytes]] = []
     for node in {each.node for each in certificates(core)}:
@@ -62,7 +64,7 @@ def seen(core: Core) -> tuple[bytes, ...]:
     return tuple(note for _, note in sorted(ranked)[:NOTES_MAX])
 
 
-def answer_cosign(core: Core, frame: CosignFrame, peer: str) -> CosignedFrame:
+def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignedFrame:
     """Cosign a checkpoint of a peer if it continues the last one, and tell the peer which ones this node holds.
 
     Raises:
@@ -77,14 +79,16 @@ def answer_cosign(core: Core, frame: CosignFrame, peer: str) -> CosignedFrame:
     return CosignedFrame(line, tuple(row.note for row in core.store.every(Cosigned, peer, last=LOGS_MAX)))
 
 
-def _held(core: Core, new: SignedCheckpoint, known: Sequence[NodeCertificate]) -> SignedCheckpoint | None:
+def _held(
+    core: CoalitionCore, new: SignedCheckpoint, known: Sequence[NodeCertificate]
+) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
     nodes = {each.node for each in known if member_of(each.node) == member_of(new.certificate.node)}
     rows = [row for node in nodes if (row := core.store.find(Cosigned, node, new.checkpoint.origin))]
     return signed_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
 
 
-def _cosign(core: Core, frame: CosignFrame, peer: str, known: Sequence[NodeCertificate]) -> bytes:
+def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[NodeCertificate]) -> bytes:
     request = parse_request(frame.request)
     new = signed_checkpoint(request.note, in_force(core, peer))
     if new is None or core.is_set_back:
@@ -103,7 +107,7 @@ def _cosign(core: Core, frame: CosignFrame, peer: str, known: Sequence[NodeCerti
     return str(cosign(new.note, cosigner(core.identity.node, signer.public).name, signer, now)).encode()
 
 
-def _publish(core: Core, misbehaviours: Iterable[Misbehaviour | None]) -> None:
+def _publish(core: CoalitionCore, misbehaviours: Iterable[Misbehaviour | None]) -> None:
     """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
     proofs = list(filter(None, misbehaviours))
     proved = {each.certificate.key for _, each in (proofs_of_two_histories(core) if proofs else ())}

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from comity.gossip.gossip import Gossip, Heard, interval_s
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import News
 from comity.node.core.service import Service
 from comity.protocol.encoding import encode
@@ -199,7 +199,7 @@ class Lacking:
     heads: tuple[tuple[str, str], ...] = ()
 
 
-def lacking(core: Core, member: str, payload: bytes) -> Lacking:
+def lacking(core: CoalitionCore, member: str, payload: bytes) -> Lacking:
     """The records and heads in a member's notice that this node lacks and can use.
 
     A head is useful if this node knows an older head of the slot, or no head of the asset at all.
@@ -214,7 +214,7 @@ def lacking(core: Core, member: str, payload: bytes) -> Lacking:
     return Lacking(records, tuple(_heads_wanted(core, member, notice.heads)))
 
 
-def _heads_wanted(core: Core, member: str, heads: Iterable[SlotHead]) -> Iterable[tuple[str, str]]:
+def _heads_wanted(core: CoalitionCore, member: str, heads: Iterable[SlotHead]) -> Iterable[tuple[str, str]]:
     for head in heads:
         if core.holdings.epoch.writer_of(head.asset) != member:
             continue

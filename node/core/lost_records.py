@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.notes import Loss, Regained
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.frames import Lost
@@ -33,7 +33,7 @@ _DECISIONS: Final = ("permit", "refusal")
 _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execution")
 
 
-def lost_since(core: Core) -> int:
+def lost_since(core: CoalitionCore) -> int:
     """The time since which this store may lack records of its node. Call this before the node writes any."""
     store, coalition = core.store, core.coalition
     known = store.find(Loss, coalition)
@@ -51,7 +51,7 @@ def lost_since(core: Core) -> int:
     return known.since
 
 
-def lost_to_ask_for(core: Core, peer: str) -> Lost | None:
+def lost_to_ask_for(core: CoalitionCore, peer: str) -> Lost | None:
     """The next records to ask a peer for; None if it has sent all that it holds, or runs a release that sends none."""
     # After a disk was set back, the records belong in the log of the next key.
     if not core.node_versions.get(peer) or core.is_set_back:
@@ -65,7 +65,7 @@ def lost_to_ask_for(core: Core, peer: str) -> Lost | None:
     return Lost(since=since, at=regained.at, before=regained.record or None)
 
 
-def voted_on(core: Core, records: Iterable[bytes]) -> tuple[bytes, ...]:
+def voted_on(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
     """The intents that the store lacks, and that own votes among some records name. Rows of a report need them."""
     headers = (record.header for record in map(decode_record, records))
     named = {
@@ -77,7 +77,7 @@ def voted_on(core: Core, records: Iterable[bytes]) -> tuple[bytes, ...]:
     return tuple(sorted(named - core.store.holds(named)))[:LOST_RECORDS_MAX]
 
 
-def note_regained(core: Core, peer: str, lost: Lost, records: Iterable[bytes]) -> None:
+def note_regained(core: CoalitionCore, peer: str, lost: Lost, records: Iterable[bytes]) -> None:
     """Note how far a peer has sent the records that were asked for."""
     headers = [(record.header, record.id) for record in map(decode_record, records)]
     own = [(header.at, i) for header, i in headers if header.member == core.identity.member]
@@ -87,7 +87,7 @@ def note_regained(core: Core, peer: str, lost: Lost, records: Iterable[bytes]) -
     core.store.save(Regained(core.coalition, peer, core.store.incarnation, at, last))
 
 
-def lost_records(core: Core, peer: str, lost: Lost) -> list[SignedRecord]:
+def lost_records(core: CoalitionCore, peer: str, lost: Lost) -> list[SignedRecord]:
     """The records that a peer asks for, and the votes of other members that carry the decisions among them."""
     member = member_of(peer)
     found = [

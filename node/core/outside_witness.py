@@ -30,7 +30,7 @@ from comity.attestation.logs.notes import (
 )
 from comity.attestation.logs.witness import AddCheckpoint
 from comity.node.client.outgoing_http import Route, hang_up, route_to
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import Reply
 from comity.node.core.witnessing import ANSWER_S
 from comity.protocol.errors import ConfigError
@@ -55,7 +55,7 @@ class OutsideWitness:
         key, url, monitor: its verifier key, submission prefix and monitoring prefix, which were checked before.
     """
 
-    def __init__(self, core: Core, key: str, url: str, monitor: str) -> None:
+    def __init__(self, core: CoalitionCore, key: str, url: str, monitor: str) -> None:
         # Some lists of witnesses give the key the type of a log's key. Its cosignatures have their own type.
         self._key = replace(parse_verifier(key), type=COSIGNS)
         self._core, self._url, self._monitor = core, url, monitor or url

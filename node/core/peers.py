@@ -12,24 +12,24 @@ from comity.attestation.machines.nodes_in_force import (
 )
 from comity.gossip.transport import PEERS_MAX, Fault, Peer, PeerFault, PeerName, Transport
 from comity.node.clock import Clock
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.verified import VerifiedRecord
 
 
-def ends_of(core: Core) -> dict[PeerName, int]:
+def ends_of(core: CoalitionCore) -> dict[PeerName, int]:
     """The other members' nodes that are peers although their certificate has ended, each with its end."""
     ended = ended_certificates(core.holdings, core.clock.now())
     return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
 
 
-def former_of(core: Core) -> frozenset[PeerName]:
+def former_of(core: CoalitionCore) -> frozenset[PeerName]:
     """The nodes of organizations that have left the coalition and may not know it yet."""
     return frozenset(r.body.node for r in former_certificates(core.holdings, core.clock.now()))
 
 
-def peers_from(core: Core, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
+def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
     """The other members' nodes, by their newest certificates, with the addresses that are known for them.
 
     Nodes whose certificates have ended are among them (`Service.ended`), so that they can bring a new one.

@@ -10,7 +10,7 @@ from typing import Final
 
 from comity import __version__
 from comity.node.core.batches import next_portion
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Cursor
 from comity.protocol.frames import FeedFrame, PageFrame, encode_frame
 
@@ -18,7 +18,7 @@ READ_BY: Final = 2
 """Raise this number when a release takes records that the one before refused. It then reads all records again."""
 
 
-def read_up_to(core: Core, peer: str) -> Cursor | None:
+def read_up_to(core: CoalitionCore, peer: str) -> Cursor | None:
     """The position up to which this release has read a peer's governance records."""
     return core.store.cursor(_name(peer), core.coalition)
 
@@ -27,7 +27,7 @@ def _name(peer: str) -> str:
     return f"{peer} {READ_BY}"
 
 
-def feed_request(core: Core, peer: str) -> bytes:
+def feed_request(core: CoalitionCore, peer: str) -> bytes:
     """The next request to a peer."""
     cursor = read_up_to(core, peer)
     if cursor is None:
@@ -35,10 +35,10 @@ def feed_request(core: Core, peer: str) -> bytes:
     return encode_frame(FeedFrame(cursor.position, cursor.incarnation, version=__version__))
 
 
-def admit_few(core: Core, records: Sequence[bytes], position: int, source: str) -> int:
+def admit_few(core: CoalitionCore, records: Sequence[bytes], position: int, source: str) -> int:
     """Admit the next few records of a peer, in one commit. Returns the position after them.
 
-    Call `Core.tell_news` after the last portion, so that deferred intents are looked at again.
+    Call `CoalitionCore.tell_news` after the last portion, so that deferred intents are looked at again.
 
     Raises:
         DecodeError: one of them is not a record. Then no record of this portion is admitted.
@@ -49,7 +49,7 @@ def admit_few(core: Core, records: Sequence[bytes], position: int, source: str) 
     return following
 
 
-def close_page(core: Core, peer: str, page: PageFrame) -> bool:
+def close_page(core: CoalitionCore, peer: str, page: PageFrame) -> bool:
     """Store the position up to which a peer's governance records were admitted. Returns whether there are more."""
     before = read_up_to(core, peer)
     cursor = Cursor(page.incarnation, page.position)
@@ -59,7 +59,7 @@ def close_page(core: Core, peer: str, page: PageFrame) -> bool:
     return page.more and cursor != before
 
 
-def end_round(core: Core, member: str, page: PageFrame) -> None:
+def end_round(core: CoalitionCore, member: str, page: PageFrame) -> None:
     """Note that the last page of a member was read.
 
     A page that stays at position 0 has only the epochs: to that member, this organization has left the coalition. If it

@@ -20,7 +20,7 @@ from comity.attestation.machines.gathering import votes_wait_s
 from comity.gossip.transport import PeerName, RequestError, Transport
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import lost_since, lost_to_ask_for, note_regained, voted_on
 from comity.node.core.outgoing import (
     Changed,
@@ -83,7 +83,7 @@ class Service:
         runner: the worker's thread.
     """
 
-    def __init__(self, core: Core, runner: Runner) -> None:
+    def __init__(self, core: CoalitionCore, runner: Runner) -> None:
         self._core = core
         self._runner = runner
         self._transport: Transport | None = None
@@ -172,14 +172,14 @@ class Service:
         return result
 
     @property
-    def core(self) -> Core:
+    def core(self) -> CoalitionCore:
         return self._core
 
     def all(self) -> list[Service]:
         """The services of all coalitions of this node."""
         return [self, *self.beside]
 
-    def of(self, core: Core) -> Service:
+    def of(self, core: CoalitionCore) -> Service:
         return next(each for each in self.all() if each.core is core)
 
     def reachable(self) -> frozenset[str]:
@@ -600,7 +600,7 @@ class Service:
                 await self._woken.wait()
 
 
-def _drained(core: Core) -> list[Outgoing]:
+def _drained(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
     messages = core.drain()
     asks = [each for each in messages if isinstance(each, OutgoingAsk)]

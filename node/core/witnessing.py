@@ -15,7 +15,7 @@ import trio
 from comity.attestation.logs.origins import cosigner
 from comity.attestation.logs.witness import AddCheckpoint
 from comity.attestation.machines.nodes_in_force import certificates_in_force
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates, in_force, seen
 from comity.node.core.own_log import SIGN_EVERY_S, Reply
 from comity.node.core.service import Service
@@ -68,7 +68,7 @@ class _Peer:
         return await service.call(peer_reply, service.core, self.node, data) if data is not None else SILENT
 
 
-def peer_reply(core: Core, node: str, data: bytes) -> Reply:
+def peer_reply(core: CoalitionCore, node: str, data: bytes) -> Reply:
     """Read the answer of a member's node."""
     try:
         answer = decode_answer(data)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.rows import DAY_S
 from comity.protocol.errors import LocalProtocolError
@@ -14,24 +14,24 @@ from comity.protocol.identifiers import pattern_within
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
-def requests_of(core: Core) -> AgentRequests:
+def requests_of(core: CoalitionCore) -> AgentRequests:
     requests = core.coalitions.agent_requests
     if requests is None:
         raise LocalProtocolError("this core keeps no requests of agents")
     return requests
 
 
-def start_of_day(core: Core) -> int:
+def start_of_day(core: CoalitionCore) -> int:
     return core.clock.now() // DAY_S * DAY_S
 
 
-def suspensions(core: Core, credential: AnyRecord) -> list[int]:
+def suspensions(core: CoalitionCore, credential: AnyRecord) -> list[int]:
     """The ends of the suspensions of a credential."""
     said = core.holdings.adverse_about({credential.id})
     return [each.body.until for each in said if isinstance(each.body, Suspension)]
 
 
-def suspended_until(core: Core, credential: VerifiedRecord[Credential]) -> int:
+def suspended_until(core: CoalitionCore, credential: VerifiedRecord[Credential]) -> int:
     until = max(suspensions(core, credential), default=0)
     return until if core.clock.now() < until < credential.body.not_after else 0
 

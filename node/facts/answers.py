@@ -23,7 +23,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import set_back
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.causes_shown import causes_shown
@@ -56,7 +56,7 @@ COPY: Final = "copy_"
 """How the codes begin that say why partners get no copy of a version that was made."""
 
 
-def pursuit_of(core: Core, intent: bytes) -> Pursuit:
+def pursuit_of(core: CoalitionCore, intent: bytes) -> Pursuit:
     """Raises: Refused: `not_found`: this node has no such intent."""
     pursuit = core.requester.pursuit(intent)
     if pursuit is None:
@@ -64,7 +64,9 @@ def pursuit_of(core: Core, intent: bytes) -> Pursuit:
     return pursuit
 
 
-def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: bool = False) -> StepAnswer:
+def answer(
+    core: CoalitionCore, intent: bytes, *, restrictions: bool = False, by_asset: bool = False
+) -> StepAnswer:
     """The answer to a step, from the standing of its intent.
 
     Args:
@@ -134,7 +136,7 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     )
 
 
-def _to_former_member(core: Core, common: dict[str, Any]) -> StepAnswer:
+def _to_former_member(core: CoalitionCore, common: dict[str, Any]) -> StepAnswer:
     """Votes and reasons of before have no meaning any more."""
     own = core.identity.member
     causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
@@ -143,19 +145,19 @@ def _to_former_member(core: Core, common: dict[str, Any]) -> StepAnswer:
     return StepAnswer(outcome="defer", causes=causes, needs=needs, **said)
 
 
-def _relies_on_statements(core: Core, permit: Permit) -> bool:
+def _relies_on_statements(core: CoalitionCore, permit: Permit) -> bool:
     ask = core.holdings.get(permit.ask, Ask)
     named = core.holdings.get_all(ask.body.relied, Observation) if ask is not None else ()
     return ask is None or any(is_statement(each, permit.t) for each in named)
 
 
-def _for_bridge(core: Core, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
+def _for_bridge(core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
     """The outputs of a permit, with the classes that follow into them and those that end there."""
     outputs = claimed_outputs(asked.body, permit.claims, core.holdings.governance())
     return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
 
 
-def _left_waiting(core: Core, intent: Intent, permit: Permit) -> list[SlotForm]:
+def _left_waiting(core: CoalitionCore, intent: Intent, permit: Permit) -> list[SlotForm]:
     """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
     votes = core.holdings.get_all(permit.votes, Vote)
     out = refused_classes(votes) | {claim.index for claim in permit.claims}
@@ -163,7 +165,7 @@ def _left_waiting(core: Core, intent: Intent, permit: Permit) -> list[SlotForm]:
     return [SlotForm(group.asset, item.partition) for group in left for item in group.items]
 
 
-def _left_out(core: Core, pursuit: Pursuit, claims: Iterable[Claim]) -> list[LeftOut]:
+def _left_out(core: CoalitionCore, pursuit: Pursuit, claims: Iterable[Claim]) -> list[LeftOut]:
     """The classes that are not among the claims of a permit, with all that the votes say about each."""
     claimed = {claim.index for claim in claims}
     left: list[LeftOut] = []
@@ -179,12 +181,12 @@ def _left_out(core: Core, pursuit: Pursuit, claims: Iterable[Claim]) -> list[Lef
     return left
 
 
-def _input_names(core: Core, intent: Intent) -> list[str]:
+def _input_names(core: CoalitionCore, intent: Intent) -> list[str]:
     """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
     return sorted({made.body.asset for made in core.holdings.get_all(intent.inputs(), Actuation)})
 
 
-def _votes(core: Core, pursuit: Pursuit) -> dict[str, str]:
+def _votes(core: CoalitionCore, pursuit: Pursuit) -> dict[str, str]:
     """For each member, the lowest mode of its vote, or the reason why there is no vote."""
     said: dict[str, str] = {}
     for member in sorted(core.holdings.epoch.members):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from comity.attestation.judgement.case import Governance
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.spelling import asset_spelled, assets_as_written
 
 ADOPTION = ("comity", "adopt")
 """The orchestrator and the step of an intent that brings present data into lineage."""
 
 
-def asset_id(core: Core, name: str) -> str:
+def asset_id(core: CoalitionCore, name: str) -> str:
     """The whole id of an asset: a name without the domain of a present or former member is this organization's own."""
     name = asset_spelled(name)
     domain, slash, _ = name.partition("/")
@@ -20,12 +20,12 @@ def asset_id(core: Core, name: str) -> str:
     return f"{core.identity.member}/{name}"
 
 
-def named_here(core: Core, asset: str) -> str:
+def named_here(core: CoalitionCore, asset: str) -> str:
     """The name of an asset as people here write it: an own one without the member."""
     return assets_as_written(asset.removeprefix(f"{core.identity.member}/"))
 
 
-def governance_in(core: Core) -> Governance:
+def governance_in(core: CoalitionCore) -> Governance:
     """The governance in force in a coalition.
 
     Raises:
@@ -37,6 +37,6 @@ def governance_in(core: Core) -> Governance:
     return governance
 
 
-def governs(core: Core, name: str) -> bool:
+def governs(core: CoalitionCore, name: str) -> bool:
     """Whether a policy of a coalition covers an asset."""
     return governance_in(core).governs(asset_id(core, name))

@@ -8,7 +8,7 @@ from typing import Final
 from comity.node.client.answers import VoteCause
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.messages.catalogue import page_for
 from comity.node.messages.terms import cause_form
 from comity.protocol.outcome import Cause, Mode
@@ -20,7 +20,7 @@ _STOPPED: Final[Mapping[str, Mode]] = {"refuse": Mode.REFUSE, "defer": Mode.DEFE
 
 
 def causes_shown(
-    core: Core, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
+    core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
 ) -> list[TermForm]:
     """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
 
@@ -44,13 +44,13 @@ def causes_shown(
     ]
 
 
-def with_modes(core: Core, causes: Iterable[TermForm]) -> list[VoteCause]:
+def with_modes(core: CoalitionCore, causes: Iterable[TermForm]) -> list[VoteCause]:
     """Causes for programs, each with the outcome that its rule asks for."""
     modes = rule_modes(core)
     return [{**plain_term(cause), "mode": str(modes.get((cause.rule, cause.code), ""))} for cause in causes]
 
 
-def causes_by_mode(core: Core, causes: Iterable[Cause]) -> list[tuple[Mode, Cause]]:
+def causes_by_mode(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[Mode, Cause]]:
     """Each cause with the mode that it leads to, the strictest first.
 
     The mode is *execute* if a cause only explains, or if its rule is not in force any more.
@@ -64,7 +64,7 @@ def causes_by_mode(core: Core, causes: Iterable[Cause]) -> list[tuple[Mode, Caus
     return sorted(((mode_of(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
 
 
-def rule_modes(core: Core) -> dict[tuple[str, str], Mode]:
+def rule_modes(core: CoalitionCore) -> dict[tuple[str, str], Mode]:
     """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
     rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
     return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

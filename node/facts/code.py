@@ -28,7 +28,7 @@ from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
 from comity.node.core.code_notes import Lists, files_in, lists_kept, statements_about, statements_for
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import named_here
 from comity.node.facts.entitlements import author_of, classes_held
 from comity.node.facts.revocations import state_of
@@ -61,7 +61,7 @@ _PROBLEMS: Final = {
 _CHANGES: Final = ("changed", "added", "removed")
 
 
-def chain_now(core: Core, credential: bytes | None) -> Chain | str:
+def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
     links, governance = chain_of(credential, core.holdings), core.holdings.governance()
     if governance is None:
@@ -77,7 +77,7 @@ def chain_now(core: Core, credential: bytes | None) -> Chain | str:
     return found if isinstance(found, Chain) else cause_sentence(found.cause.code, found.cause.parameters)
 
 
-def _standing(core: Core, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
+def _standing(core: CoalitionCore, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
     if state_of(core, record):
         return "withdrawn", "it was withdrawn"
@@ -89,7 +89,9 @@ def _standing(core: Core, record: VerifiedRecord[Observation]) -> tuple[str, Cha
     return "counts" if isinstance(chain, Chain) else "does not count", chain
 
 
-def statement_row(core: Core, record: VerifiedRecord[Observation], problem: str = "") -> CodeStatement:
+def statement_row(
+    core: CoalitionCore, record: VerifiedRecord[Observation], problem: str = ""
+) -> CodeStatement:
     """A statement for people. `problem` is the reason why it does not count for one asset."""
     state, chain = _standing(core, record)
     kinds = {link.body.subject_kind for link in chain_of(record.authority, core.holdings)}
@@ -107,7 +109,9 @@ def statement_row(core: Core, record: VerifiedRecord[Observation], problem: str 
     }
 
 
-def meets(core: Core, member: str, classes: Iterable[str], need: TermForm, *, by_person: bool) -> bool:
+def meets(
+    core: CoalitionCore, member: str, classes: Iterable[str], need: TermForm, *, by_person: bool
+) -> bool:
     """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
     wanted = need.parameters
     return ("class" not in wanted or wanted["class"] in classes_held(core, classes)) and (
@@ -115,7 +119,7 @@ def meets(core: Core, member: str, classes: Iterable[str], need: TermForm, *, by
     )
 
 
-def changes_in(core: Core, old: Lists | None, new: Lists | None) -> CodeChanges | None:
+def changes_in(core: CoalitionCore, old: Lists | None, new: Lists | None) -> CodeChanges | None:
     """The paths in which two sources differ; None if the lists of one are unknown."""
     if old is None or new is None:
         return None
@@ -128,7 +132,7 @@ def changes_in(core: Core, old: Lists | None, new: Lists | None) -> CodeChanges 
     )
 
 
-def changes_between(core: Core, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
+def changes_between(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
     """As `changes_in`, for two sources of an asset by their digests."""
     return changes_in(core, lists_kept(core, asset, old), lists_kept(core, asset, new))
 
@@ -154,7 +158,7 @@ class Code:
         given: the lists of a checkout, which the node may not have kept.
     """
 
-    core: Core
+    core: CoalitionCore
     asset: str
     source: bytes | None
     intent: VerifiedRecord[Intent] | None = None
@@ -294,14 +298,14 @@ class Code:
         return f"since {_review_said(earlier)}: {changes_said(changes)}"
 
 
-def code_of_intent(core: Core, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
+def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
     """The code of each output of an intent."""
     sources = {group.asset: group.source for group in intent.body.classes}
     return [Code(core, asset, source, intent).shown() for asset, source in sources.items()]
 
 
 def reviews_lacking(
-    core: Core, intent: VerifiedRecord[Intent], judgements: Sequence[ClassJudgement] = ()
+    core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[ClassJudgement] = ()
 ) -> list[tuple[ItemClass, TermForm]]:
     """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
     vote = None if judgements else own_vote(core, intent.id)
@@ -310,7 +314,7 @@ def reviews_lacking(
     return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
 
 
-def left_unreviewed(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
+def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
     """The assets that a permit has left out for a review, until they have that review or another request."""
     found: dict[str, TermForm] = {}
     at = intent.header.at
@@ -334,7 +338,7 @@ def left_unreviewed(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, Ter
     return found
 
 
-def review_helps(core: Core, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
+def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
     """Whether a review under a credential would meet a need of an intent."""
     chain = chain_now(core, credential)
     return isinstance(chain, Chain) and any(
@@ -344,7 +348,7 @@ def review_helps(core: Core, intent: VerifiedRecord[Intent], credential: bytes) 
 
 
 def needs_told(
-    core: Core,
+    core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     needs: Iterable[TermForm],
     judgements: Sequence[ClassJudgement] = (),
@@ -362,7 +366,7 @@ def needs_told(
 
 
 def _told(
-    core: Core,
+    core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     need: TermForm,
     judgements: Sequence[ClassJudgement],

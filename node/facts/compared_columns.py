@@ -15,7 +15,7 @@ from comity.attestation.judgement.claims import PermittedClass, permitted_classe
 from comity.attestation.judgement.following import EVERY, Label, naming, plain_keys, unpacked
 from comity.attestation.judgement.lineage import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import state_of, together
 from comity.node.facts.answers import pursuit_of
 from comity.node.facts.assets import governance_in
@@ -33,7 +33,7 @@ RECENT_INTENTS: Final = 16
 """Intents for an asset among which its copies are looked up. Runs in parallel, and refused ones, name none."""
 
 
-def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
+def compared_columns(core: CoalitionCore, intent: bytes) -> ComparedColumns:
     """The classes of each permitted output, in all coalitions of a step. Raises: Refused: `not_found`."""
     linked, classes = together(core, intent), defaultdict[str, list[ComparedClass]](list)
     tables = set[tuple[str, tuple[str, ...]]]()
@@ -56,7 +56,7 @@ def compared_columns(core: Core, intent: bytes) -> ComparedColumns:
     return ComparedColumns(dict(classes), is_in_inputs, earlier)
 
 
-def _last_copies(core: Core, asset: str) -> list[ColumnCopy]:
+def _last_copies(core: CoalitionCore, asset: str) -> list[ColumnCopy]:
     for intent in core.store.asking(
         core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS, by_arrival=True
     ):
@@ -72,7 +72,7 @@ def _may_have(asset: str, columns: Sequence[str], compared: ComparedClass) -> bo
 
 
 def _of_output(
-    core: Core, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
 ) -> Iterator[ComparedClass]:
     governance, asset = governance_in(core), output.group.asset
     upgrade = upgrade_hint(core.name) if governance.edition < Edition.FIFTH else ""
@@ -94,7 +94,7 @@ def _of_output(
 
 
 def _classes_read(
-    core: Core, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
 ) -> dict[Label, dict[str, set[bytes]]]:
     """For each class that would follow a declared source: the keys of its columns, by input."""
     governance, asset = governance_in(core), output.group.asset
@@ -115,7 +115,7 @@ def _classes_read(
 
 
 def _waiving_owners(
-    core: Core, governance: Governance, intent: Intent, permit: Permit, asset: str
+    core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
     """The owners who have waived their consent right over an output. No class follows from their data."""
     relied = (record for ask in core.holdings.get_all([permit.ask], Ask) for record in ask.body.relied)

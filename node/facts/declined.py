@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from comity.attestation.judgement.approvals import DECLINED
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.causes_shown import with_modes
 from comity.node.facts.code import needs_told
 from comity.node.facts.entitlements import author_of, classes_held, why_not_counted, words_on
@@ -33,7 +33,9 @@ SHOWN_MAX: Final = 16
 """People who are shown as having declined one intent, the newest first: more than are asked for one."""
 
 
-def declined(core: Core, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]) -> list[DeclinedApproval]:
+def declined(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]
+) -> list[DeclinedApproval]:
     """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
 
     The newest statement of each person counts. A later approval replaces a decline, even if that approval has expired
@@ -51,7 +53,7 @@ def declined(core: Core, intent: VerifiedRecord[Intent], wanted: AbstractSet[str
 
 
 def _standing(
-    core: Core, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
+    core: CoalitionCore, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
     """The records by which a person has declined since their last approval, the newest first.
 
@@ -71,7 +73,7 @@ def _standing(
     return found
 
 
-def _row(core: Core, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
+def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
     """One person's decline, by the newest of its records. To take it back, all of them are taken back."""
     record = records[0]
     return {
@@ -97,7 +99,7 @@ def _cause(subject: str, classes: str, member: str, reason: str) -> TermForm:
     )
 
 
-def partner_told(core: Core, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
+def partner_told(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
     """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))

@@ -18,7 +18,7 @@ from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.pursuit import ENDED
 from comity.attestation.policy.engine import classes_above
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.pending_approvals import of_last_week
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.facts.permit_use import is_spoken_against, unused_permit
@@ -71,7 +71,7 @@ _STATES: Final = {
 """The state of an approval, by the reason why it does not count. For any other reason it is `does not count`."""
 
 
-def held_by(core: Core, public: str) -> Json:
+def held_by(core: CoalitionCore, public: str) -> Json:
     """The credentials that name a public key, this organization's first, then the newest, each with its state.
 
     Args:
@@ -107,7 +107,7 @@ def key_of(public: str) -> PublicKey:
     return PublicKey(suite="ed25519", value=id_in_form(public, "key"))
 
 
-def credentials_for(core: Core, public: str) -> list[VerifiedRecord[Credential]]:
+def credentials_for(core: CoalitionCore, public: str) -> list[VerifiedRecord[Credential]]:
     """The credentials that name a public key, this organization's first, then the newest.
 
     Raises:
@@ -123,7 +123,9 @@ def credentials_for(core: Core, public: str) -> list[VerifiedRecord[Credential]]
 # Whether an approval would count
 
 
-def entitlements(core: Core, intent: VerifiedRecord[Intent], public: str, wanted: frozenset[str]) -> Json:
+def entitlements(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], public: str, wanted: frozenset[str]
+) -> Json:
     """Say for each credential of a key whether its holder's approval of an intent would help now, and if not, why.
 
     Args:
@@ -151,7 +153,7 @@ def entitlements(core: Core, intent: VerifiedRecord[Intent], public: str, wanted
 
 
 def entitled(
-    core: Core,
+    core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
     wanted: frozenset[str],
@@ -169,7 +171,7 @@ def entitled(
 
 
 def _judged(
-    core: Core,
+    core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
     wanted: frozenset[str],
@@ -185,7 +187,7 @@ def _judged(
         yield record, "approved" if record.id in given else closed or _why_not(core, intent, record, wanted)
 
 
-def _why_closed(core: Core, intent: VerifiedRecord[Intent]) -> str:
+def _why_closed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The reason why nobody's approval would change anything; empty if an approval may help."""
     # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
     if standing_of(core, intent) in (*ENDED, "permitted") and not _is_spoken_against(core, intent):
@@ -193,7 +195,7 @@ def _why_closed(core: Core, intent: VerifiedRecord[Intent]) -> str:
     return "closed" if core.clock.now() >= intent.body.expires else ""
 
 
-def _is_spoken_against(core: Core, intent: VerifiedRecord[Intent]) -> bool:
+def _is_spoken_against(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
     permit = unused_permit(core, intent)
     try:
@@ -203,7 +205,10 @@ def _is_spoken_against(core: Core, intent: VerifiedRecord[Intent]) -> bool:
 
 
 def _why_not(
-    core: Core, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential], wanted: frozenset[str]
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    record: VerifiedRecord[Credential],
+    wanted: frozenset[str],
 ) -> Cause | str:
     """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
     chain = _chain_for(core, intent, record.id)
@@ -212,7 +217,7 @@ def _why_not(
     return "" if wanted & classes_held(core, chain.classes) else "not_wanted"
 
 
-def classes_held(core: Core, classes: Iterable[str]) -> frozenset[str]:
+def classes_held(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
     """Authority classes with all wider classes that they are within, as rules see them.
 
     The approval of a deputy therefore counts as one of the office.
@@ -225,7 +230,7 @@ def classes_held(core: Core, classes: Iterable[str]) -> frozenset[str]:
 
 
 def _chain_for(
-    core: Core, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
+    core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
 ) -> Chain | Cause | str:
     governance = core.holdings.governance()
     if governance is None:
@@ -244,7 +249,7 @@ def _chain_for(
 
 
 def _sentence(
-    why: Cause | str, core: Core, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential]
+    why: Cause | str, core: CoalitionCore, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential]
 ) -> str:
     if not why:
         return ""
@@ -258,13 +263,13 @@ def _sentence(
 # Approvals that are held
 
 
-def approvals_of(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
+def approvals_of(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
     said = (each for words in words_on(core, intent) for each in words if each.body.claim == "approval")
     return sorted(said, key=lambda r: (r.header.at, r.id), reverse=True)
 
 
-def words_on(core: Core, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
+def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
     """The statements of people on an intent under their credentials: for each key and credential, the newest first.
 
     The number for each person is limited, so that nobody's statements hide another person's.
@@ -291,7 +296,9 @@ def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
     return record.header.at, record.header.outcome == "approved", record.id
 
 
-def approval_state(core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]) -> str:
+def approval_state(
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+) -> str:
     """The state of an approval now: `counts`, `withdrawn`, `expired`, `of something else`, or `does not count`.
 
     An approval is also `withdrawn` if the approver's credential was taken back. The state does not say whether the
@@ -305,7 +312,7 @@ def _state_for(why: Cause | str) -> str:
 
 
 def why_not_counted(
-    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
 ) -> Cause | str:
     """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
 
@@ -332,13 +339,13 @@ def _said_not_counted(why: Cause | str) -> str:
     return told or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
 
 
-def approvals_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
+def approvals_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
     """The approvals of an intent, each with its author, its end and its state."""
     return [approval_row(core, record, intent) for record in approvals_of(core, intent)]
 
 
 def approval_row(
-    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
 ) -> ApprovalSummary:
     """One approval in short."""
     why = why_not_counted(core, record, intent)
@@ -354,7 +361,7 @@ def approval_row(
     }
 
 
-def author_of(core: Core, record: AnyRecord) -> Statement:
+def author_of(core: CoalitionCore, record: AnyRecord) -> Statement:
     """The author of a record: member, subject, classes, key and credential, with the time of the record."""
     credential = credential_of(core, record)
     return {
@@ -367,13 +374,13 @@ def author_of(core: Core, record: AnyRecord) -> Statement:
     }
 
 
-def credential_of(core: Core, record: AnyRecord) -> Credential | None:
+def credential_of(core: CoalitionCore, record: AnyRecord) -> Credential | None:
     """The credential under which a record was signed; None if it is not held."""
     held = core.holdings.get(record.authority, Credential)
     return held.body if held is not None else None
 
 
-def approvals_by(core: Core, public: str) -> Json:
+def approvals_by(core: CoalitionCore, public: str) -> Json:
     """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
 
     Raises:

@@ -11,40 +11,40 @@ from comity.attestation.judgement.case import Grants
 from comity.attestation.machines.pursuit import Pursuit
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.core.challenges import RENEW_S
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.editions import Edition
 from comity.protocol.execution import ContextMeasurement, ItemClass
 from comity.protocol.governance import OwnerPolicy
 
 
-def appraises_devices(core: Core) -> bool:
+def appraises_devices(core: CoalitionCore) -> bool:
     """Whether a coalition judges by an edition that knows devices, challenges and lock files."""
     return core.holdings.edition >= Edition.THIRD
 
 
-def is_challenged(core: Core) -> bool:
+def is_challenged(core: CoalitionCore) -> bool:
     return appraises_devices(core) and not core.is_alone
 
 
-def has_device(core: Core, context: ContextForm | None) -> bool:
+def has_device(core: CoalitionCore, context: ContextForm | None) -> bool:
     """Whether a step is about to give the evidence of a device, and this coalition appraises it."""
     return context is not None and bool(context.device) and appraises_devices(core)
 
 
-def foreseen(core: Core, context: ContextForm | None, tier: int = 0) -> Grants:
+def foreseen(core: CoalitionCore, context: ContextForm | None, tier: int = 0) -> Grants:
     """The evidence that a dry run supposes: fresh, and of a given tier or of the highest that the device can give."""
     best = 0 if context is None or not has_device(core, context) else 2 if context.device == "tpm2" else 3
     return Grants(tier=tier or best, fresh=is_challenged(core))
 
 
-def rules_read_freshness(core: Core) -> bool:
+def rules_read_freshness(core: CoalitionCore) -> bool:
     """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
     texts = [bundle.policy.rules for bundle in core.policies]
     texts += [record.body.rules for record in core.holdings.every(OwnerPolicy)]
     return any("fresh" in text for text in texts)
 
 
-def measurement_in(core: Core, context: ContextForm, sources: Iterable[bytes]) -> ContextMeasurement:
+def measurement_in(core: CoalitionCore, context: ContextForm, sources: Iterable[bytes]) -> ContextMeasurement:
     return context.measurement(sources, with_lock=appraises_devices(core))
 
 
@@ -52,14 +52,14 @@ def sources_named(classes: Iterable[ItemClass]) -> set[bytes]:
     return {each.source for each in classes if each.source is not None}
 
 
-def is_of_another(core: Core, pursuit: Pursuit, context: ContextForm) -> bool:
+def is_of_another(core: CoalitionCore, pursuit: Pursuit, context: ContextForm) -> bool:
     """Whether the evidence of an intent is not the software measurement of this context."""
     held = pursuit.evidence()
     measured = measurement_in(core, context, sources_named(pursuit.intent.body.classes))
     return held is None or (held.body.type, held.body.context) != ("software", measured)
 
 
-def is_aging(core: Core, pursuit: Pursuit) -> bool:
+def is_aging(core: CoalitionCore, pursuit: Pursuit) -> bool:
     """Whether new evidence would keep an intent fresh, or make it so, for a rule that reads freshness."""
     held = pursuit.evidence()
     is_old = held is not None and core.clock.now() - held.header.at >= (

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.forms import TermForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import Store
 from comity.node.store.rows import RunRow
 from comity.protocol.errors import StoreError
@@ -76,18 +76,18 @@ class HeldRun:
         return frozenset((self.origin, *self.resumes))
 
 
-def store_of_runs(core: Core) -> Store:
+def store_of_runs(core: CoalitionCore) -> Store:
     """The store with the held runs. A run belongs to no coalition."""
     return core.coalitions.first.store
 
 
-def held_runs(core: Core) -> list[HeldRun]:
+def held_runs(core: CoalitionCore) -> list[HeldRun]:
     """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
     heard = core.clock.now() - UNHEARD_S_MAX
     return [held_in(row) for row in store_of_runs(core).runs() if row.updated >= heard]
 
 
-def held_run(core: Core, run: str) -> HeldRun | None:
+def held_run(core: CoalitionCore, run: str) -> HeldRun | None:
     row = store_of_runs(core).run(run)
     return held_in(row) if row is not None else None
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import newest_heads
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.unconfirmed import waiting
@@ -22,7 +22,7 @@ from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
-def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: str) -> None:
+def require_lists_of_version(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:
     """Refuse the copy of a version if a list waits that was applied to it.
 
     Raises:
@@ -31,7 +31,7 @@ def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: st
     require_lists(core, lists_named(core, applied_to(core, records)), realm)
 
 
-def applied_to(core: Core, versions: Iterable[AnyRecord]) -> list[Obligation]:
+def applied_to(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
     states = (state for made in versions if (state := made.header.governance) is not None)
     return [
@@ -42,7 +42,7 @@ def applied_to(core: Core, versions: Iterable[AnyRecord]) -> list[Obligation]:
     ]
 
 
-def lists_named(core: Core, obligations: Iterable[Obligation | TermForm]) -> set[str]:
+def lists_named(core: CoalitionCore, obligations: Iterable[Obligation | TermForm]) -> set[str]:
     return {
         asset_id(core, str(obligation.parameters.get("list")))
         for obligation in obligations
@@ -50,7 +50,7 @@ def lists_named(core: Core, obligations: Iterable[Obligation | TermForm]) -> set
     }
 
 
-def unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
+def unrecorded(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:
     """The lists that have been in audit mode since their newest version, by their whole ids."""
     ids = sorted({asset_id(core, name) for name in lists})
     return [
@@ -60,7 +60,9 @@ def unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
     ]
 
 
-def newest_list(core: Core, name: str, realm: str) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
+def newest_list(
+    core: CoalitionCore, name: str, realm: str
+) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
     """The records of the newest version of a list, each with its coalition."""
     heads = newest_heads(core.coalitions, asset_id(core, name), "", realm)
     return [
@@ -70,7 +72,7 @@ def newest_list(core: Core, name: str, realm: str) -> list[tuple[Core, VerifiedR
     ]
 
 
-def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
+def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
     """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
 
     Raises:

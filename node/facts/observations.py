@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client.forms import TermForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Observation
 from comity.protocol.encoding import decode, encode
 from comity.protocol.errors import DecodeError, StoreError
@@ -81,13 +81,13 @@ def seen_in(row: Observation) -> Seen:
         raise StoreError(f"the observation of {row.asset!r:.80} is damaged in the store") from exc
 
 
-def policy_in_force(core: Core) -> str:
+def policy_in_force(core: CoalitionCore) -> str:
     """A name for the taxonomy and the policies in force. Under another name, steps may be judged otherwise."""
     epoch = core.holdings.epoch.body
     return sha256(encode([epoch.taxonomy, *epoch.policies])).hex()
 
 
-def state_foreseen(core: Core, asset: str) -> GovernanceState | None:
+def state_foreseen(core: CoalitionCore, asset: str) -> GovernanceState | None:
     """The state that an asset under observation would have; None if nothing made it yet."""
     if core.observed().covers(asset):
         for row in core.store.observations(asset):

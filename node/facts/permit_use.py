@@ -17,7 +17,7 @@ from comity.attestation.machines.gathering import has_approval_set_aside
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import build_case
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import replaced
 from comity.node.facts.standings import newest_decision
 from comity.protocol.column_classes import keys_of_name
@@ -74,7 +74,7 @@ def is_spoken_against(
     return any(_permitted(before.classes[i]) != _permitted(now.classes[i]) for i in permitted)
 
 
-def unused_permit(core: Core, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
+def unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
     """The permit of an intent, unless work has begun under it or it has expired."""
     permit = newest_decision(core, intent)
     if not is_a(permit, Permit) or core.clock.now() >= permit.body.expires:
@@ -104,7 +104,9 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
         )
 
 
-def require_free_slot(core: Core, intent: VerifiedRecord[Intent], asset: str, partition: str) -> None:
+def require_free_slot(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], asset: str, partition: str
+) -> None:
     """Refuse an intent if another intent has filled its slot in the meantime.
 
     If two intents are for one slot, the first one that is done gets it. The other has to ask again, for the next

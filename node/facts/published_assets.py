@@ -7,7 +7,7 @@ from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
 from comity.node.client.forms import PartnerAsset
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import at_hand, standing
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import certificate_problems, findings_against
@@ -24,14 +24,14 @@ PARTNER_SLOTS_MAX: Final = 2_000
 """The number of versions in one namespace that are listed. So no member can hide those of another."""
 
 
-def all_partner_assets(core: Core) -> list[PartnerAsset]:
+def all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
     rows = (row for each in core.coalitions.present() for row in partner_assets(each))
     newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
     return [newest[slot] for slot in sorted(newest)]
 
 
-def partner_assets(core: Core) -> list[PartnerAsset]:
+def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The newest promoted versions of other members' assets whose lineage this node holds and finds sound.
 
     The versions are those of the realm in which this node's runs usually work. Those that are out of date are
@@ -49,12 +49,12 @@ def partner_assets(core: Core) -> list[PartnerAsset]:
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 
-def slots_left_out(core: Core) -> int:
+def slots_left_out(core: CoalitionCore) -> int:
     """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
     return sum(_partner_heads(each)[1] for each in core.coalitions.present())
 
 
-def _partner_heads(core: Core) -> tuple[list[Head], int]:
+def _partner_heads(core: CoalitionCore) -> tuple[list[Head], int]:
     """The heads of partners, and how many are left out. Large assets get equal shares, for their last partitions."""
     chosen: list[Head] = []
     partners = (m for m in core.holdings.epoch.members.values() if m.id != core.identity.member)
@@ -86,7 +86,7 @@ def _partner_asset(made: VerifiedRecord[Actuation], state: GovernanceState) -> P
     )
 
 
-def published_names(core: Core) -> list[str]:
+def published_names(core: CoalitionCore) -> list[str]:
     """The ids of partners' assets that a policy names without a wildcard, except for the member."""
     names: set[str] = set()
     for bundle in core.policies:

@@ -24,7 +24,7 @@ from comity.attestation.machines.releasing import (
     released,
 )
 from comity.attestation.policy.releases import EVERYBODY, class_within
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.unnamed_runs import usual_realm
@@ -44,7 +44,7 @@ WAITING_MAX: Final = 16
 Made: TypeAlias = VerifiedRecord[Actuation]
 
 
-def own_slots(core: Core) -> Iterator[Head]:
+def own_slots(core: CoalitionCore) -> Iterator[Head]:
     """The partitions of own assets for which a policy or an offer has ever asked for the approval of each version."""
     own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.every(Policy)
     classes = {r.data_class for each in policies for r in each.body.releases if r.each_version}
@@ -65,7 +65,7 @@ def own_slots(core: Core) -> Iterator[Head]:
             )
 
 
-def is_result(core: Core, made: Made, to: str) -> bool:
+def is_result(core: CoalitionCore, made: Made, to: str) -> bool:
     """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
     for holder, twin in with_twins(core, made):
         if not has_results(holder.holdings):
@@ -79,7 +79,7 @@ def is_result(core: Core, made: Made, to: str) -> bool:
     return False
 
 
-def sharing(core: Core, made: Made, member: str) -> list[tuple[Core, Made]]:
+def sharing(core: CoalitionCore, made: Made, member: str) -> list[tuple[CoalitionCore, Made]]:
     """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
     records, present = with_twins(core, made), core.coalitions.present()
     if member != EVERYBODY:
@@ -91,13 +91,13 @@ def sharing(core: Core, made: Made, member: str) -> list[tuple[Core, Made]]:
     return [(holder, twin) for holder, twin in records if holder in present and not holder.is_alone]
 
 
-def versions_in(core: Core, head: Head) -> Iterator[Made]:
+def versions_in(core: CoalitionCore, head: Head) -> Iterator[Made]:
     """The versions of a slot, the newest first."""
     newest = core.holdings.get(head.actuation, Actuation)
     return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
 
 
-def _versions_beside(core: Core, made: Made) -> Iterator[Made]:
+def _versions_beside(core: CoalitionCore, made: Made) -> Iterator[Made]:
     """The versions of the slot of one, the newest first."""
     body = made.body
     heads = core.store.heads(
@@ -108,7 +108,7 @@ def _versions_beside(core: Core, made: Made) -> Iterator[Made]:
     )
 
 
-def last_copied(core: Core, made: Made, to: str) -> Made | None:
+def last_copied(core: CoalitionCore, made: Made, to: str) -> Made | None:
     """The newest version in the slot of one that was copied, and that was not rolled back."""
     copied = (version for version in _versions_beside(core, made) if is_copied(core, version, to))
     return next(
@@ -116,11 +116,11 @@ def last_copied(core: Core, made: Made, to: str) -> Made | None:
     )
 
 
-def is_copied(core: Core, made: Made, to: str) -> bool:
+def is_copied(core: CoalitionCore, made: Made, to: str) -> bool:
     return any(released(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
 
 
-def why_replaced(core: Core, made: Made, to: str) -> str:
+def why_replaced(core: CoalitionCore, made: Made, to: str) -> str:
     """How newer versions have ended a result; empty if they have not."""
     last = last_copied(core, made, to)
     if last is not None and last.body.generation > made.body.generation:
@@ -131,7 +131,7 @@ def why_replaced(core: Core, made: Made, to: str) -> str:
     return f"it is not among the {WAITING_MAX} newest versions"
 
 
-def approvals_of(core: Core, made: Made, to: str) -> list[VerifiedRecord[Observation]]:
+def approvals_of(core: CoalitionCore, made: Made, to: str) -> list[VerifiedRecord[Observation]]:
     """The approvals of a version itself that count for its copy."""
     approvals = {
         answer.id: answer
@@ -142,7 +142,7 @@ def approvals_of(core: Core, made: Made, to: str) -> list[VerifiedRecord[Observa
     return list(approvals.values())
 
 
-def why_outdated(core: Core, made: Made, to: str) -> str:
+def why_outdated(core: CoalitionCore, made: Made, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
     records, lists_seen = with_twins(core, made), set[str]()
     of_extract = {name for record in records for name in _lists_of_extract(*record)}
@@ -162,7 +162,7 @@ def why_outdated(core: Core, made: Made, to: str) -> str:
     return ""
 
 
-def lacking_for(core: Core, made: Made, to: str) -> dict[str, Lacking]:
+def lacking_for(core: CoalitionCore, made: Made, to: str) -> dict[str, Lacking]:
     """By member: what a copy for a recipient lacks in one coalition."""
     others = [each for each in core.holdings.epoch.members if each != core.identity.member]
     if to == EVERYBODY and not others:
@@ -180,7 +180,7 @@ def merged(lacks: Iterable[Lacking]) -> Lacking:
     return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 
 
-def _changed(core: Core, made: Made) -> str:
+def _changed(core: CoalitionCore, made: Made) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, made.header.governance
     permit = holdings.get(made.body.permit, Permit)
@@ -204,7 +204,7 @@ def _changed(core: Core, made: Made) -> str:
     return ""
 
 
-def _list_changed(core: Core, made: Made, input_lists: set[str], of_extract: set[str]) -> str:
+def _list_changed(core: CoalitionCore, made: Made, input_lists: set[str], of_extract: set[str]) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
@@ -233,7 +233,7 @@ def _lists(made: Made) -> set[str]:
     return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
 
 
-def _lists_of_extract(core: Core, made: Made) -> set[str]:
+def _lists_of_extract(core: CoalitionCore, made: Made) -> set[str]:
     """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
     permit = core.holdings.get(made.body.permit, Permit) if is_answer(made.body.asset) else None
     terms = (
@@ -242,7 +242,7 @@ def _lists_of_extract(core: Core, made: Made) -> set[str]:
     return {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
 
 
-def _newest(core: Core, asset: str, realm: str) -> list[tuple[Core, Made]]:
+def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, Made]]:
     heads = (
         (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
     )

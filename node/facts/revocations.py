@@ -15,7 +15,7 @@ from comity.attestation.machines.acknowledger import reach_of
 from comity.attestation.machines.aftermath import weighed
 from comity.attestation.machines.gathering import chain_of
 from comity.node.client.plain_values import plain
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.execution import Actuation, Intent, Observation
 from comity.protocol.governance import Credential, Suspension
 from comity.protocol.toml_values import date_of
@@ -30,7 +30,7 @@ MARKS_MAX: Final = 16
 """Marks of one actuation that are shown at most. A chain has at most eight links, and one mark for each is enough."""
 
 
-def state_of(core: Core, target: AnyRecord) -> str:
+def state_of(core: CoalitionCore, target: AnyRecord) -> str:
     """`revoked`, `suspended`, or empty if nobody who is allowed to has taken the record back.
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.
@@ -41,7 +41,7 @@ def state_of(core: Core, target: AnyRecord) -> str:
     return "revoked" if "revocation" in kinds else "suspended" if kinds else ""
 
 
-def marks_of(core: Core, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[AuthorityMark]:
+def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[AuthorityMark]:
     """The marks of a version: what was taken back of the authority behind it, and which of its inputs were found wrong.
 
     The authority consists of the credentials of the intent and the certificates of the keys.
@@ -99,14 +99,14 @@ def _said_of_mark(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
     return f"{what} was withdrawn {at} by the {record.header.kind} {by}{stolen}"
 
 
-def _against(core: Core, target: AnyRecord) -> list[AnyRecord]:
+def _against(core: CoalitionCore, target: AnyRecord) -> list[AnyRecord]:
     links = credentials_above([target], core.holdings.get)
     now = core.clock.now()
     said = core.holdings.adverse_about({target.id})
     return [record for record in said if takes_back(record, target, links, now)]
 
 
-def row_of(core: Core, record: AnyRecord) -> RevocationEntry:
+def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
     """A revocation or suspension, and whether it is effective.
 
     `acknowledged` and `missing` are members; `quorum` is how many have to acknowledge it.
@@ -130,7 +130,9 @@ def row_of(core: Core, record: AnyRecord) -> RevocationEntry:
     }
 
 
-def _target(core: Core, record: AnyRecord, subject: bytes, target: AnyRecord | None) -> RevokedRecord:
+def _target(
+    core: CoalitionCore, record: AnyRecord, subject: bytes, target: AnyRecord | None
+) -> RevokedRecord:
     """One record that a revocation names, and whether the revocation counts for it."""
     if target is None:
         return {"record": subject.hex(), "kind": "", "subject": "", "counts": False}
@@ -146,7 +148,7 @@ def _target(core: Core, record: AnyRecord, subject: bytes, target: AnyRecord | N
 
 
 def credential_state(
-    core: Core, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
+    core: CoalitionCore, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
     """The state of a credential.
 
@@ -161,7 +163,7 @@ def credential_state(
     return {"state": state, "replaced_at": since}
 
 
-def replaced_since(core: Core, now: int) -> dict[bytes, int]:
+def replaced_since(core: CoalitionCore, now: int) -> dict[bytes, int]:
     """Since when credentials are replaced, by their ids. The time may be after `now`.
 
     A credential is replaced if another one of the same subject continues it, directly or through others. If the newest
@@ -182,7 +184,7 @@ def replaced_since(core: Core, now: int) -> dict[bytes, int]:
     return found
 
 
-def _why_ended(core: Core, record: VerifiedRecord[Credential], now: int) -> str:
+def _why_ended(core: CoalitionCore, record: VerifiedRecord[Credential], now: int) -> str:
     """`revoked`, `suspended`, `expired` or `void`; empty if the credential counts, or will count."""
     links = chain_of(record.id, core.holdings)
     if taken := next((state for link in links if (state := state_of(core, link))), ""):

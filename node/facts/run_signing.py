@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.gathering import chain_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.assets import governs
 from comity.node.facts.entitlements import credentials_for
@@ -37,7 +37,7 @@ ASSETS_MAX: Final = 256
 """Assets that a ticket can name (docs/spec/execution.md)."""
 
 
-def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], public: str) -> Json:
+def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[Term], public: str) -> Json:
     """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
 
     None if no run waits for that. Each credential has `why`, which is empty if its holder can sign.
@@ -72,7 +72,7 @@ def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], 
     }
 
 
-def _named_in(core: Core, held: HeldRun) -> list[str]:
+def _named_in(core: CoalitionCore, held: HeldRun) -> list[str]:
     """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
     if core.is_alone or not core.coalitions.are_several:
         return held.makes
@@ -80,7 +80,7 @@ def _named_in(core: Core, held: HeldRun) -> list[str]:
     return [asset for asset in held.makes if asset in asked or governs(core, asset)]
 
 
-def why_refused(core: Core, held: HeldRun, credential: VerifiedRecord[Credential]) -> str:
+def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[Credential]) -> str:
     """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
     governance = core.holdings.governance()
     if governance is None:
@@ -101,7 +101,7 @@ def why_refused(core: Core, held: HeldRun, credential: VerifiedRecord[Credential
     return ""
 
 
-def is_signed(core: Core, held: HeldRun) -> bool:
+def is_signed(core: CoalitionCore, held: HeldRun) -> bool:
     """Whether somebody has signed a ticket for a run, or it was asked for with one."""
     tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
     return any(each.header.coalition == core.coalition for each in tickets) or any(
@@ -109,7 +109,7 @@ def is_signed(core: Core, held: HeldRun) -> bool:
     )
 
 
-def _intents(core: Core, held: HeldRun) -> list[VerifiedRecord[Intent]]:
+def _intents(core: CoalitionCore, held: HeldRun) -> list[VerifiedRecord[Intent]]:
     """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
     steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
     return core.holdings.get_all((intent for asked in steps for _, intent in asked), Intent)

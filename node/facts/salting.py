@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.policy.releases import checks_versions, class_within
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import ADOPTION
 from comity.node.facts.sealing import inputs_permitted, seals
 from comity.protocol.editions import Edition
@@ -17,7 +17,7 @@ from comity.protocol.execution import Intent, Permit
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.verified import VerifiedRecord
 
-Permitted = tuple[Core, VerifiedRecord[Intent], VerifiedRecord[Permit]]
+Permitted = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
 """A step in one of its coalitions."""
 
 
@@ -56,7 +56,7 @@ def hides_discarded(step: Sequence[Permitted], asset: str) -> bool:
     )
 
 
-def _outputs(step: Sequence[Permitted]) -> Iterator[tuple[Core, PermittedClass]]:
+def _outputs(step: Sequence[Permitted]) -> Iterator[tuple[CoalitionCore, PermittedClass]]:
     """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
 
     A version has one digest in all coalitions. Those with partners decide, because their members see it.
@@ -70,17 +70,17 @@ def _outputs(step: Sequence[Permitted]) -> Iterator[tuple[Core, PermittedClass]]
             yield from ((core, output) for output in permitted_classes(intent.body, permit.body.claims))
 
 
-def _is_sealed(core: Core, output: PermittedClass) -> bool:
+def _is_sealed(core: CoalitionCore, output: PermittedClass) -> bool:
     return seals(core, output.group.asset, output.claim.state)
 
 
-def _has_checked_class(core: Core, output: PermittedClass) -> bool:
+def _has_checked_class(core: CoalitionCore, output: PermittedClass) -> bool:
     releases = (release for bundle in core.policies for release in bundle.policy.releases)
     checked = [release.data_class for release in releases if release.each_version]
     return any(class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes)
 
 
-def _waits(core: Core, output: PermittedClass) -> bool:
+def _waits(core: CoalitionCore, output: PermittedClass) -> bool:
     policies = [bundle.policy for bundle in core.policies]
     named = {name for policy in policies for release in policy.releases for name in release.recipients}
     return any(checks_versions(policies, output.claim.state, name) for name in named - {core.identity.member})

@@ -12,7 +12,7 @@ from comity.attestation.judgement.claims import PermittedClass, permitted_classe
 from comity.attestation.policy.releases import class_within
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by
 from comity.node.facts.assets import ADOPTION
 from comity.node.facts.results import Made
@@ -27,7 +27,7 @@ from comity.protocol.sealing import recipient_statement
 from comity.protocol.verified import VerifiedRecord
 
 
-def seals(core: Core, asset: str, state: GovernanceState | None) -> bool:
+def seals(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
     """Whether a policy of a coalition seals a class that some data have, or that their asset has today."""
     sealed = [name for each in core.policies for name in each.policy.sealed]
     if not sealed:
@@ -37,7 +37,7 @@ def seals(core: Core, asset: str, state: GovernanceState | None) -> bool:
     return any(class_within(inner, outer) for inner in classes for outer in sealed)
 
 
-def must_be_sealed(core: Core, made: Made) -> bool:
+def must_be_sealed(core: CoalitionCore, made: Made) -> bool:
     """Whether a policy in force seals a version, in any coalition that has a record of it."""
     if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
         return False
@@ -46,12 +46,12 @@ def must_be_sealed(core: Core, made: Made) -> bool:
     )
 
 
-def is_sealed(core: Core, made: Made) -> bool:
+def is_sealed(core: CoalitionCore, made: Made) -> bool:
     """Whether a version was written sealed, or may have been sealed in place."""
     return bool(made.body.seal) or must_be_sealed(core, made)
 
 
-def with_same_bytes(core: Core, made: Made) -> list[Made]:
+def with_same_bytes(core: CoalitionCore, made: Made) -> list[Made]:
     """The other versions of a slot whose records have the digest of one."""
     body, slot = made.body, (made.member, made.body.asset, made.body.partition)
     near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
@@ -64,7 +64,7 @@ def with_same_bytes(core: Core, made: Made) -> list[Made]:
     ]
 
 
-def sealed_outputs(core: Core, intent: Intent, permit: Permit) -> list[PermittedClass]:
+def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedClass]:
     """The permitted outputs to write sealed. An adoption writes nothing, and an extract is no version."""
     if (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return []
@@ -73,8 +73,8 @@ def sealed_outputs(core: Core, intent: Intent, permit: Permit) -> list[Permitted
 
 
 def inputs_permitted(
-    core: Core, intent: VerifiedRecord[Intent], classes: Iterable[PermittedClass]
-) -> Iterator[tuple[Core, Made]]:
+    core: CoalitionCore, intent: VerifiedRecord[Intent], classes: Iterable[PermittedClass]
+) -> Iterator[tuple[CoalitionCore, Made]]:
     """The versions that some permitted outputs read, each with its coalition, also those that have crossed."""
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:

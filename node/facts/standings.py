@@ -12,7 +12,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.case import Governance
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.revocations import state_of
@@ -31,7 +31,7 @@ SEEN: Final = "seen"
 WITHDRAWN: Final = "withdrawn"
 
 
-def standing_of(core: Core, record: VerifiedRecord[Intent]) -> IntentStanding:
+def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStanding:
     """The standing of an intent: as this node pursues it, else by the newest decision that is held, else `seen`.
 
     An intent is `withdrawn` if its organization took it back before a decision. Open intents of a former member are
@@ -50,25 +50,25 @@ def standing_of(core: Core, record: VerifiedRecord[Intent]) -> IntentStanding:
     return "permitted" if isinstance(decision.body, Permit) else "refused"
 
 
-def is_open(core: Core, record: VerifiedRecord[Intent]) -> bool:
+def is_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
     """Whether an intent may still be decided, as far as this node knows. Only then does an approval help it."""
     return standing_of(core, record) in (*UNDECIDED, SEEN) and core.clock.now() < record.body.expires
 
 
-def newest_decision(core: Core, intent: VerifiedRecord[Intent]) -> Decision | None:
+def newest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:
     """The newest permit or refusal of an intent that is held. Only the intent's own author writes them."""
     decisions: list[Decision] = [*_about(core, intent.id, Permit, intent.member)]
     decisions += _about(core, intent.id, Refusal, intent.member)
     return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
 
 
-def _about(core: Core, intent: bytes, form: type[B], member: str) -> list[VerifiedRecord[B]]:
+def _about(core: CoalitionCore, intent: bytes, form: type[B], member: str) -> list[VerifiedRecord[B]]:
     """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
     found = core.store.about(intent, KIND_OF[form], member=member)
     return core.holdings.get_all((each.id for each in found), form)
 
 
-def own_vote(core: Core, intent: bytes) -> VerifiedRecord[Vote] | None:
+def own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
     """This organization's newest vote on an intent."""
     votes = _about(core, intent, Vote, core.identity.member)
     return max(votes, key=lambda vote: (vote.body.t, vote.id), default=None)
@@ -79,13 +79,13 @@ def mode_of(vote: VerifiedRecord[Vote]) -> str:
     return str(min((each.outcome.mode for each in vote.body.judgements), key=lambda mode: mode.rank))
 
 
-def departed_owners(core: Core, vote: VerifiedRecord[Vote]) -> list[str]:
+def departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
     """The organizations that must consent by a vote, and have left the coalition."""
     owners = {owner for each in vote.body.judgements for owner in each.live}
     return sorted(owners - core.holdings.epoch.members.keys())
 
 
-def partner_view(core: Core, record: VerifiedRecord[Intent]) -> IntentVotes:
+def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentVotes:
     """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
     for held in core.holdings.about(record.id):
@@ -118,7 +118,7 @@ def _t_of(vote: VerifiedRecord[Vote] | None) -> int:
     return vote.body.t if vote is not None else -1
 
 
-def inputs_shown(core: Core, intent: Intent, most: int | None = None) -> dict[str, IntentInput]:
+def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -> dict[str, IntentInput]:
     """The inputs of an intent by the ids of their actuations: what each is, who owns it, how it is classed.
 
     Args:
@@ -127,7 +127,7 @@ def inputs_shown(core: Core, intent: Intent, most: int | None = None) -> dict[st
     return {record_id.hex(): _input_shown(core, record_id) for record_id in sorted(intent.inputs())[:most]}
 
 
-def _input_shown(core: Core, record_id: bytes) -> IntentInput:
+def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
     made = core.holdings.get(record_id, Actuation)
     if made is None:
         return {"held": False}
@@ -145,7 +145,7 @@ def _input_shown(core: Core, record_id: bytes) -> IntentInput:
     }
 
 
-def governance_at(core: Core, t: int) -> Governance | None:
+def governance_at(core: CoalitionCore, t: int) -> Governance | None:
     """The governance that was in force at a time."""
     epochs = list(core.holdings.epochs.values())
     epoch = next((each for each in reversed(epochs) if each.body.started <= t), epochs[0])
@@ -153,7 +153,7 @@ def governance_at(core: Core, t: int) -> Governance | None:
 
 
 def governance_of(
-    core: Core, intent: VerifiedRecord[Intent], decision: Decision | None = None
+    core: CoalitionCore, intent: VerifiedRecord[Intent], decision: Decision | None = None
 ) -> Governance | None:
     """The governance by which an intent was decided, or else the one under which it was signed.
 
@@ -165,12 +165,14 @@ def governance_of(
     return _governance_in(core, epoch) if epoch is not None else governance_at(core, intent.header.at)
 
 
-def _governance_in(core: Core, epoch: EpochState) -> Governance | None:
+def _governance_in(core: CoalitionCore, epoch: EpochState) -> Governance | None:
     is_past = epoch.id != core.holdings.epoch.id
     return (core.holdings.governance_at(epoch) if is_past else None) or core.holdings.governance()
 
 
-def data_classes_of(core: Core, intent: Intent, governance: Governance | None) -> dict[str, list[str]]:
+def data_classes_of(
+    core: CoalitionCore, intent: Intent, governance: Governance | None
+) -> dict[str, list[str]]:
     """For each output asset, the data classes that the policies of a time give it, or else those of its inputs."""
     if governance is None:
         return {}
@@ -182,7 +184,7 @@ def data_classes_of(core: Core, intent: Intent, governance: Governance | None) -
     return found
 
 
-def _classes_of_inputs(core: Core, group: ItemClass) -> set[str]:
+def _classes_of_inputs(core: CoalitionCore, group: ItemClass) -> set[str]:
     wanted = group.all_inputs()
     states = (made.header.governance for i in wanted if (made := core.holdings.get(i, Actuation)) is not None)
     return {name for state in states if state is not None for name in state.data_classes}
@@ -200,7 +202,7 @@ def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by
     return old.header.realm == new.header.realm and (before == now or (is_rewritten and bool(before & now)))
 
 
-def replaced_by(core: Core, intent: VerifiedRecord[Intent]) -> str:
+def replaced_by(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
     standing = standing_of(core, intent)
     if standing not in (WITHDRAWN, "permitted"):
@@ -218,7 +220,7 @@ def replaced_by(core: Core, intent: VerifiedRecord[Intent]) -> str:
     return max(found, key=lambda other: (other.header.at, other.id)).id.hex() if found else ""
 
 
-def _of_same_run(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
+def _of_same_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
     row, run = core.store.intent(intent.id), intent.body.run.run
     if not run:
         return []
@@ -230,7 +232,7 @@ def _of_same_run(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRec
     return core.holdings.get_all(ids - {intent.id}, Intent)
 
 
-def is_outdated(core: Core, intent: VerifiedRecord[Intent]) -> bool:
+def is_outdated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input has a newer version, and the intent is open, or permitted and not known to have begun."""
     if not is_open(core, intent):
         if standing_of(core, intent) != "permitted":

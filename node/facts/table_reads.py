@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from comity.node.client.forms import TableReadAnswer, TableReadForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs, named_here
 
 
-def undeclared_assets(core: Core, form: TableReadForm) -> TableReadAnswer:
+def undeclared_assets(core: CoalitionCore, form: TableReadForm) -> TableReadAnswer:
     """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
 
     Raises:

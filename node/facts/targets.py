@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.unnamed_runs import usual_realm
@@ -31,7 +31,7 @@ def is_whole_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def named_by_id(core: Core, name: str) -> NamedRecord | None:
+def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
     """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
 
     Raises:
@@ -47,7 +47,7 @@ def named_by_id(core: Core, name: str) -> NamedRecord | None:
     return found[0] if found else None
 
 
-def ids_from(core: Core, beginning: str) -> list[NamedRecord]:
+def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
     """The records whose id begins with these digits, a few at most.
 
     Raises:
@@ -62,12 +62,12 @@ def ids_from(core: Core, beginning: str) -> list[NamedRecord]:
     return [{"id": i.hex(), "kind": kind} for i, kind in core.store.ids(first, last, IDS_LISTED_MAX)]
 
 
-def slots_of(core: Core, name: str) -> list[Head]:
+def slots_of(core: CoalitionCore, name: str) -> list[Head]:
     """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
     return standing_heads(core, asset_id(core, name), realm=usual_realm(core))
 
 
-def target_of(core: Core, name: str, partition: str | None = None) -> bytes:
+def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
     """The record that a text names: an asset's newest promoted actuation, or an id or its beginning.
 
     Args:
@@ -115,7 +115,7 @@ def _is_beginning(text: str) -> bool:
     return ID_DIGITS_MIN <= len(text) <= 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
-def _hint(core: Core, name: str, asset: str) -> str:
+def _hint(core: CoalitionCore, name: str, asset: str) -> str:
     domain, _, path = asset.partition("/")
     made = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
     paths = {head.asset.partition("/")[2] for head in made}

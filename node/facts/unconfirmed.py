@@ -13,14 +13,14 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.gathering import chain_of
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import Credential
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
 
 
-def waiting(core: Core, doubt: str, renewal: str) -> Refused:
+def waiting(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
     backup = next((each.backup for each in reversed(core.restored.read())), 0)
     said = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
@@ -32,7 +32,7 @@ def term_of(refusal: Refused) -> TermForm:
     return TermForm(refusal.code, message=f"{refusal.message}; {refusal.hint}")
 
 
-def require_confirmed(core: Core, credential: bytes) -> None:
+def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
     """Refuse a credential that the node has set aside after a restore.
 
     Raises:
@@ -52,7 +52,7 @@ def require_confirmed(core: Core, credential: bytes) -> None:
         raise waiting(core, doubt, "issue the credential again")
 
 
-def require_confirmed_author(core: Core, record: SignedRecord) -> None:
+def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
     """Refuse an approval, a ticket or a delegation under such a credential. Anybody may still object.
 
     Raises:
@@ -66,7 +66,7 @@ def require_confirmed_author(core: Core, record: SignedRecord) -> None:
         require_confirmed(core, header.authority)
 
 
-def approvers_waiting(core: Core, wanted: Collection[str]) -> list[TermForm]:
+def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[TermForm]:
     """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
     if not wanted or core.restored.unconfirmed() is None:
         return []

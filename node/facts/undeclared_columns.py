@@ -17,7 +17,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, naming, unpacked
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.forms import ClassedKeys, OutputForm, PermittedOutput
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.column_classes import column_key, keys_of
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
@@ -27,11 +27,14 @@ from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import VerifiedRecord
 
-_Versions = Iterable[tuple[Core, VerifiedRecord[Actuation]]]
+_Versions = Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
 
 
 def with_undeclared(
-    core: Core, classes: Sequence[ItemClass], outputs: Mapping[str, OutputForm], supposed: Iterable[Input]
+    core: CoalitionCore,
+    classes: Sequence[ItemClass],
+    outputs: Mapping[str, OutputForm],
+    supposed: Iterable[Input],
 ) -> tuple[ItemClass, ...]:
     """The classes of an intent, in which each unseen output also has the classed columns that it does not declare.
 
@@ -51,7 +54,7 @@ def with_undeclared(
 
 
 def with_ended(
-    core: Core,
+    core: CoalitionCore,
     outputs: list[PermittedOutput],
     classes: Sequence[ItemClass],
     crossed: Mapping[bytes, Sequence[Slot]],
@@ -117,7 +120,7 @@ def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes,
 
 
 def _classed(
-    core: Core, classes: Sequence[ItemClass], more: Callable[[ItemClass], _Versions]
+    core: CoalitionCore, classes: Sequence[ItemClass], more: Callable[[ItemClass], _Versions]
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
     """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
 
@@ -161,7 +164,7 @@ def _classed(
     return found, named
 
 
-def _of_version(core: Core, made: VerifiedRecord[Actuation], names: set[str]) -> dict[bytes, str]:
+def _of_version(core: CoalitionCore, made: VerifiedRecord[Actuation], names: set[str]) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
     names.update(made.body.content.columns)
     for asked in core.holdings.get_all([made.body.intent], Intent):
@@ -170,7 +173,7 @@ def _of_version(core: Core, made: VerifiedRecord[Actuation], names: set[str]) ->
     return _by_key(classes_of_version(core, made))
 
 
-def classes_of_version(core: Core, version: VerifiedRecord[Actuation]) -> Classed:
+def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Classed:
     """The classes that follow from the columns of a version, under today's policies."""
     governance, state = core.holdings.governance(), version.header.governance
     if governance is None or state is None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
@@ -19,20 +19,20 @@ from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 
-def automation_of(core: Core) -> bytes | None:
+def automation_of(core: CoalitionCore) -> bytes | None:
     """The credential of runs that name none: the one that the settings name, or the newest that fits."""
     named = core.identity.automation
     return named if named and core.coalitions.holder(named, core) is core else _own_automation(core)
 
 
-def usual_realm(core: Core) -> str:
+def usual_realm(core: CoalitionCore) -> str:
     """The realm in which runs that name no credential work. Requests that name no realm are shown its versions."""
     credential = automation_of(core)
     record = core.holdings.get(credential, Credential)
     return realm_under(record.body) if record is not None else PRODUCTION
 
 
-def is_apart(core: Core, realm: str) -> bool:
+def is_apart(core: CoalitionCore, realm: str) -> bool:
     """Whether the versions made in a realm are kept where no reader of the asset looks.
 
     If an organization has never given a credential for production, its previews are not apart: they replace nothing.
@@ -48,12 +48,12 @@ def realm_under(credential: Credential) -> str:
     return PRODUCTION if PRODUCTION in credential.realms else credential.realms[0]
 
 
-def automation_in(core: Core, preview: str) -> bytes | None:
+def automation_in(core: CoalitionCore, preview: str) -> bytes | None:
     """The newest credential for automation that gives rights in this preview alone, and none in production."""
     return _newest(core, (each for each in _automations(core).records if realm_under(each.body) == preview))
 
 
-def _own_automation(core: Core) -> bytes | None:
+def _own_automation(core: CoalitionCore) -> bytes | None:
     """The newest credential for automation that this node's own key holds, and that is in force.
 
     If there ever was one for production, only those for production count: a credential for a preview turns no other run
@@ -78,11 +78,11 @@ class _Automations:
     revoked: set[bytes] = field(default_factory=set[bytes])
 
 
-_chosen: Final[WeakKeyDictionary[Core, _Automations]] = WeakKeyDictionary()
+_chosen: Final[WeakKeyDictionary[CoalitionCore, _Automations]] = WeakKeyDictionary()
 """A coalition has thousands of credentials after some years, and every step asks for the one of its node."""
 
 
-def _automations(core: Core) -> _Automations:
+def _automations(core: CoalitionCore) -> _Automations:
     state, own = core.holdings.state, core.identity
     known = _chosen.get(core, _Automations())
     if known.count != state.count("credential"):
@@ -100,7 +100,7 @@ def _automations(core: Core) -> _Automations:
     return known
 
 
-def _newest(core: Core, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
+def _newest(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
     now, revoked = core.clock.now(), _automations(core).revoked
     governance = core.holdings.governance()

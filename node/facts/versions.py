@@ -21,7 +21,7 @@ from comity.attestation.machines.stricter_policies import columns_withheld, stri
 from comity.attestation.machines.voter import adverse_to
 from comity.node.client.observed import Observed
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.core.own_log import placed_controls
 from comity.node.facts.assets import governance_in
@@ -37,7 +37,7 @@ VERSIONS_KEPT_MAX: Final = 16_384
 """Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""
 
 
-def work_on(core: Core, intent: bytes) -> list[VerifiedRecord[Start | Actuation]]:
+def work_on(core: CoalitionCore, intent: bytes) -> list[VerifiedRecord[Start | Actuation]]:
     """This organization's starts and actuations under all permits of an intent, the oldest first."""
     permits = only(Permit, core.holdings.about(intent))
     under = (each for permit in permits for each in core.holdings.under(permit.id))
@@ -45,7 +45,7 @@ def work_on(core: Core, intent: bytes) -> list[VerifiedRecord[Start | Actuation]
     return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
 
 
-def was_in_audit_mode(core: Core, made: VerifiedRecord[Actuation]) -> bool:
+def was_in_audit_mode(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> bool:
     """Whether the asset of an own version has been in audit mode since. Then it may have been written without a record.
 
     Such steps also run while the node is down, so the node never knows that there was none.
@@ -69,26 +69,28 @@ def was_in_audit_mode(core: Core, made: VerifiedRecord[Actuation]) -> bool:
     return core.observed().covers(asset)
 
 
-def run_behind(core: Core, made: Actuation) -> RunReference:
+def run_behind(core: CoalitionCore, made: Actuation) -> RunReference:
     """The run that began the work on a version, or empty names. It may continue the run of the intent."""
     started = core.holdings.get(made.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
-def verdicts_on(core: Core, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
+def verdicts_on(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
     """The verifications in which the writer of a staged result says why it was not promoted."""
     about = (*core.holdings.about(staged.id), *core.holdings.adverse_about({staged.id}))
     return [each for each in only(Verification, about) if each.member == staged.member]
 
 
-def with_twins(core: Core, made: VerifiedRecord[Actuation]) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
+def with_twins(
+    core: CoalitionCore, made: VerifiedRecord[Actuation]
+) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
     """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
     return [(core, made), *core.coalitions.twins(core, made)]
 
 
 def certificate_problems(
-    versions: Iterable[tuple[Core, VerifiedRecord[Actuation]]],
-) -> Iterator[tuple[tuple[Core, VerifiedRecord[Actuation]], Finding]]:
+    versions: Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]],
+) -> Iterator[tuple[tuple[CoalitionCore, VerifiedRecord[Actuation]], Finding]]:
     """The versions that no sound permit has allowed. Each permit is checked once: it may cover thousands."""
     checked: dict[bytes, Finding | None] = {}
 
@@ -115,7 +117,7 @@ def certificate_problems(
             yield (core, made), problem
 
 
-def findings_against(core: Core, made: VerifiedRecord[Actuation]) -> list[Finding]:
+def findings_against(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
     adverse = weighed(core.holdings, made, core.clock.now())
     if adverse is None:
@@ -126,14 +128,14 @@ def findings_against(core: Core, made: VerifiedRecord[Actuation]) -> list[Findin
     return findings
 
 
-def held_version(core: Core, target: bytes) -> VerifiedRecord[Actuation]:
+def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[Actuation]:
     made = core.holdings.get(target, Actuation)
     if made is None:
         raise Refused("not_found", f"this node holds no version with the id {target.hex()[:16]}", 404)
     return made
 
 
-def report_counts(core: Core, report: AnyRecord, made: AnyRecord) -> bool:
+def report_counts(core: CoalitionCore, report: AnyRecord, made: AnyRecord) -> bool:
     """Whether voters listen to the author of a report about this version."""
     governance = core.holdings.governance()
     if governance is None:
@@ -148,7 +150,7 @@ def revoked_by(records: Iterable[AnyRecord]) -> set[bytes]:
     return {subject for r in records if r.header.kind == "revocation" for subject in r.header.subject}
 
 
-def columns_outdated(core: Core, version: bytes, kept: frozenset[str] | None) -> tuple[str, ...]:
+def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None) -> tuple[str, ...]:
     """The columns of a version that policy has come to withhold, and that a step which reads the version could pass on.
 
     Args:
@@ -169,7 +171,7 @@ def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[tuple[s
     return columns_withheld(holdings, governance, made), columns_replaced(holdings, governance, made)
 
 
-def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None) -> str:
+def said_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
     made, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
     if made is None or not columns:
@@ -182,7 +184,7 @@ def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None
     )
 
 
-def why_stricter(core: Core, made: VerifiedRecord[Actuation]) -> str:
+def why_stricter(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> str:
     """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
     holdings = core.holdings
     permit, intent = holdings.get(made.body.permit, Permit), holdings.get(made.body.intent, Intent)
@@ -200,7 +202,7 @@ def why_stricter(core: Core, made: VerifiedRecord[Actuation]) -> str:
 
 
 def require_up_to_date(
-    core: Core, asset: str, partition: str, realm: str, kept: frozenset[str] | None
+    core: CoalitionCore, asset: str, partition: str, realm: str, kept: frozenset[str] | None
 ) -> None:
     """Check that the newest version of an input holds no column that policy withholds today.
 

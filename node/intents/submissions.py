@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from comity.attestation.machines.releasing import COPY_DECLINED, may_let_go
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.held_runs import held_runs
 from comity.node.facts.run_signing import is_signed, why_refused
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from comity.node.client.governance_answers import TakenRecord
 
 
-def submit_record(core: Core, data: bytes) -> TakenRecord:
+def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     """Take a signed record, and tell the members that it concerns.
 
     A governance record of this organization is offered to every member. An execution record is offered to the author of
@@ -87,7 +87,7 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
     return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(told)}
 
 
-def _require_officer(core: Core, record: SignedRecord) -> None:
+def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
     for answer in core.holdings.get_all(record.header.subject, Actuation):
         if not may_let_go(
             core.holdings, governance_in(core), record.header.authority, answer, core.clock.now()
@@ -98,7 +98,7 @@ def _require_officer(core: Core, record: SignedRecord) -> None:
             raise Refused("record_refused", text, 422)
 
 
-def _require_no_reason_for_answer(core: Core, decline: SignedRecord) -> None:
+def _require_no_reason_for_answer(core: CoalitionCore, decline: SignedRecord) -> None:
     """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return
@@ -110,7 +110,7 @@ def _require_no_reason_for_answer(core: Core, decline: SignedRecord) -> None:
             raise Refused("record_refused", text, 422)
 
 
-def audience(core: Core, record: SignedRecord) -> tuple[str, ...]:
+def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     """The other members that get a record at once."""
     others = tuple(sorted(set(core.holdings.epoch.members) - {core.identity.member}))
     if record.kind.log_of(record.header.outcome) == "governance":
@@ -124,7 +124,7 @@ def audience(core: Core, record: SignedRecord) -> tuple[str, ...]:
     return tuple(sorted({s.member for s in subjects if s is not None} & set(others)))
 
 
-def _adopt(core: Core, record: SignedRecord) -> TakenRecord:
+def _adopt(core: CoalitionCore, record: SignedRecord) -> TakenRecord:
     try:
         new = core.take_epoch(record)
     except (VerificationError, DecodeError) as exc:
@@ -132,7 +132,7 @@ def _adopt(core: Core, record: SignedRecord) -> TakenRecord:
     return {"record": record.id.hex(), "kind": "epoch", "new": new, "told": []}
 
 
-def take_ticket(core: Core, record: SignedRecord) -> None:
+def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
     """Remember a launch ticket for the held runs that it names. Other records, and a second ticket, change nothing.
 
     Raises:

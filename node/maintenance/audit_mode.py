@@ -17,7 +17,7 @@ import structlog
 from comity.node.client.observed import Observed, read_observed
 from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import controls, placed_controls, write_control
 from comity.node.facts.audit_mode import AuditMode, audit_modes
 from comity.node.home.home import Home, read_noted
@@ -29,7 +29,7 @@ log = structlog.get_logger("comity.node")
 
 
 class SignedAuditMode:
-    """The value of `Core.observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
+    """The value of `CoalitionCore.observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
 
     Attributes:
         followed: the wish, the day and the policies for which `signed` was found.
@@ -51,7 +51,7 @@ class SignedAuditMode:
             return Observed()
 
 
-def why_unable(core: Core) -> str:
+def why_unable(core: CoalitionCore) -> str:
     """Why the node cannot sign a change of control in a coalition; empty if it can."""
     if core.is_set_back:
         return f"its disk was set back, and it needs a new key from `{core.renewing}`"
@@ -59,7 +59,7 @@ def why_unable(core: Core) -> str:
     return "" if is_certified else f"its key has no certificate in force in the coalition {core.name}"
 
 
-def follow_audit_mode(core: Core, governed: Mapping[str, Any] | None = None) -> None:
+def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:
     """Sign the wish in each coalition whose log states something else. Call this outside of a batch.
 
     Args:
@@ -99,21 +99,21 @@ def follow_audit_mode(core: Core, governed: Mapping[str, Any] | None = None) -> 
             log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
 
 
-def _can_state(core: Core) -> bool:
+def _can_state(core: CoalitionCore) -> bool:
     return bool(core.policies) and not why_unable(core)
 
 
-def _statement(core: Core, observed: Observed) -> AuditMode:
+def _statement(core: CoalitionCore, observed: Observed) -> AuditMode:
     return AuditMode(*observed.under({rule.pattern for each in core.policies for rule in each.policy.assets}))
 
 
-def _is_stated(core: Core, observed: Observed) -> bool:
+def _is_stated(core: CoalitionCore, observed: Observed) -> bool:
     *_, last = AuditMode(), *audit_modes(each.parameters for each in controls(core.store, "audit_mode"))
     # The policies of a new epoch may arrive after it.
     return last == _statement(core, observed) if core.policies else last != AuditMode()
 
 
-def _is_due_again(core: Core, wish: Observed) -> bool:
+def _is_due_again(core: CoalitionCore, wish: Observed) -> bool:
     """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
     if _statement(core, wish) == AuditMode():
         return False
@@ -121,7 +121,7 @@ def _is_due_again(core: Core, wish: Observed) -> bool:
     return all(at // DAY_S != today for _, at, _ in placed_controls(core.store, "audit_mode"))
 
 
-def _sign(core: Core, wish: Observed, *, is_first: bool) -> None:
+def _sign(core: CoalitionCore, wish: Observed, *, is_first: bool) -> None:
     """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
     if not is_first and _is_stated(core, wish) and not _is_due_again(core, wish):
         return

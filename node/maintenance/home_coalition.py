@@ -32,7 +32,7 @@ from comity.protocol.governance import Member, NodeCertificate
 from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
-    from comity.node.core.core import Core
+    from comity.node.core.core import CoalitionCore
 
 
 def write_roots(home: Home, file: CoalitionFile) -> None:
@@ -82,7 +82,7 @@ class Learned:
     addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
 
     @classmethod
-    def by(cls, core: Core) -> Learned | None:
+    def by(cls, core: CoalitionCore) -> Learned | None:
         """Read the records from a core. None while the newest epoch's taxonomy or policies are missing.
 
         Runs in the worker's thread.

@@ -30,7 +30,7 @@ from comity.protocol.governance import NodeCertificate
 from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
-    from comity.node.core.core import Core
+    from comity.node.core.core import CoalitionCore
 
 log = structlog.get_logger("comity.node")
 
@@ -39,7 +39,7 @@ def proposal_file(home: Home, draft: bytes) -> Path:
     return home.proposals / f"{draft.hex()[:16]}.toml"
 
 
-def files_of(core: Core, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
+def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
     """A coalition file for each proposal, by the id of its draft. Runs in the worker's thread.
 
     Args:
@@ -50,7 +50,7 @@ def files_of(core: Core, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
     return {draft.record.id: _with(core, file, draft) for draft in drafts}
 
 
-def _with(core: Core, file: CoalitionFile, draft: Draft) -> CoalitionFile:
+def _with(core: CoalitionCore, file: CoalitionFile, draft: Draft) -> CoalitionFile:
     body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
     records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
     listed = {entry.id: entry for entry in file.members}
@@ -118,7 +118,7 @@ def _readable(path: Path) -> CoalitionFile | None:
         return None
 
 
-def resume_proposals(core: Core, home: Home) -> None:
+def resume_proposals(core: CoalitionCore, home: Home) -> None:
     """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
     for path in sorted(home.proposals.glob("*.toml")):
         file = _readable(path)

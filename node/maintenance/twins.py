@@ -22,7 +22,7 @@ from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
 from comity.node.client.problems import Refused
 from comity.node.core.aftermath import checks_of, pass_on
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding import decisions, filing
@@ -46,7 +46,7 @@ NEWEST_MAX: Final = 64
 class _Share:
     """The intent of a step in one coalition, with the work under it."""
 
-    core: Core
+    core: CoalitionCore
     intent: VerifiedRecord[Intent]
 
     @cached_property
@@ -76,7 +76,7 @@ class _Share:
         return any(not self.core.holdings.promoted_in(slot) for slot in slots)
 
 
-def repair_twins(core: Core) -> None:
+def repair_twins(core: CoalitionCore) -> None:
     """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
     cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
     steps: dict[frozenset[bytes], list[_Share]] = {}
@@ -93,7 +93,7 @@ def repair_twins(core: Core) -> None:
         _unharmed(coalition, "observation", partial(_repair_checks, coalition))
 
 
-def _unharmed(core: Core, kind: str, repair: Callable[[], object]) -> None:
+def _unharmed(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> None:
     """Do one repair. Its failure stops neither another repair nor the node."""
     try:
         repair()
@@ -101,17 +101,17 @@ def _unharmed(core: Core, kind: str, repair: Callable[[], object]) -> None:
         log.warning("twin_missing", name=core.name, kind=kind, detail=str(exc))
 
 
-def _written(core: Core, kind: str, asset: str) -> None:
+def _written(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _newest(core: Core, form: type[B]) -> list[DecodedRecord[B]]:
+def _newest(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
     """The newest own records of a kind. They are not verified again."""
     found = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
     return [DecodedRecord(record, decode_body(record, form)) for record in found if record.body_bytes]
 
 
-def _end_undecided(core: Core) -> None:
+def _end_undecided(core: CoalitionCore) -> None:
     """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
     for pursuit in core.requester.under_way():
         intent = pursuit.intent.id
@@ -128,7 +128,7 @@ def _end_undecided(core: Core) -> None:
             decisions.answer(core, intent)
 
 
-def _unfinished(core: Core) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
+def _unfinished(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
     made = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
     begun = [(r.body.intent, r.body.asset, r.body.last or r.body.partition) for r in _newest(core, Start)]
@@ -247,7 +247,7 @@ def _repair_starts(first: _Share, other: _Share) -> None:
         _written(other.core, "start", asset)
 
 
-def _repair_checks(core: Core) -> None:
+def _repair_checks(core: CoalitionCore) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
     results = (each.header for each in _newest(core, Observation) if each.body.claim == ASSET_CHECK)
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):

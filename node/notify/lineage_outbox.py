@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from comity.node.client.forms import ActuationAnswer, ActuationForm, DatasetForm, FailureAnswer, FailureForm
 from comity.node.client.problems import id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.notes import Dataset, Failure, Outbox
@@ -39,7 +39,7 @@ class Position:
     failures: int
 
 
-def _outbox(core: Core) -> Outbox:
+def _outbox(core: CoalitionCore) -> Outbox:
     """The outbox of a coalition. A new outbox begins now, and leaves older records out."""
     outbox = core.store.find(Outbox, core.coalition)
     if outbox is None:
@@ -48,21 +48,21 @@ def _outbox(core: Core) -> Outbox:
     return outbox
 
 
-def begin(core: Core) -> Position:
+def begin(core: CoalitionCore) -> Position:
     """Return the position up to which events were sent."""
     outbox = _outbox(core)
     return Position(outbox.records_sent, outbox.failures_sent)
 
 
-def end(core: Core) -> Position:
+def end(core: CoalitionCore) -> Position:
     return Position(core.store.own_log_size(core.coalition, "execution"), _outbox(core).failures)
 
 
-def mark_sent(core: Core, sent: Position) -> None:
+def mark_sent(core: CoalitionCore, sent: Position) -> None:
     core.store.save(replace(_outbox(core), records_sent=sent.records, failures_sent=sent.failures))
 
 
-def unsent(core: Core, sent: Position, last: Position) -> tuple[list[bytes] | Failure, Position]:
+def unsent(core: CoalitionCore, sent: Position, last: Position) -> tuple[list[bytes] | Failure, Position]:
     """The next failure, or the ids of the next records, up to `last`; and the position after them."""
     number = max(sent.failures, last.failures - FAILURES_MAX)
     failure = core.store.find(Failure, core.coalition, number) if number < last.failures else None
@@ -79,13 +79,13 @@ def unsent(core: Core, sent: Position, last: Position) -> tuple[list[bytes] | Fa
     return [each for each in ids if each not in later], Position(stop, number)
 
 
-def place_of(core: Core, realm: str, asset: str, partition: str) -> DatasetForm | None:
+def place_of(core: CoalitionCore, realm: str, asset: str, partition: str) -> DatasetForm | None:
     """The place in which the newest version of a slot was written, if the bridge has told it."""
     dataset = core.coalitions.first.store.find(Dataset, realm, asset, partition)
     return DatasetForm(dataset.namespace, dataset.name) if dataset is not None else None
 
 
-def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> None:
+def note_places(core: CoalitionCore, form: ActuationForm, answer: ActuationAnswer) -> None:
     """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
     first = core.coalitions.first
     with first.store.batch():
@@ -98,7 +98,7 @@ def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> Non
                     first.store.save(Dataset(*slot, place.namespace, place.name))
 
 
-def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
+def note_failure(core: CoalitionCore, form: FailureForm) -> FailureAnswer:
     """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
     codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
     count = 0
@@ -118,7 +118,7 @@ def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
     return FailureAnswer(count)
 
 
-def _add_failure(core: Core, starts: list[bytes], codes: list[str]) -> None:
+def _add_failure(core: CoalitionCore, starts: list[bytes], codes: list[str]) -> None:
     store, last, now = core.store, end(core), core.clock.now()
     with store.batch():
         store.save(Failure(core.coalition, last.failures, last.records, now, pack(starts), pack(codes)))

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import trio
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.standings import is_open, standing_of
 from comity.node.home.config import Config
@@ -71,7 +71,9 @@ class Situation:
     wrong_told: Mapping[str, Json] = field(default_factory=dict[str, Json])
 
 
-def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None = None) -> Situation:
+def situation(
+    core: CoalitionCore, known: Collection[str], wrong: AbstractSet[str] | None = None
+) -> Situation:
     """Return everything that can be reported now. A function of the core.
 
     Args:
@@ -110,7 +112,7 @@ def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None
     )
 
 
-def _wrong_row(core: Core, version: bytes) -> Json:
+def _wrong_row(core: CoalitionCore, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
     made = core.holdings.get(version, Actuation)
     told = wrong_version(core, made) if made is not None else None
@@ -120,7 +122,7 @@ def _wrong_row(core: Core, version: bytes) -> Json:
     return views.intent_row(core, asked) | {"causes": told["causes"], "version": told}
 
 
-def _causes(core: Core, row: Json) -> Json:
+def _causes(core: CoalitionCore, row: Json) -> Json:
     """The reasons in a row, or those of its decision if the row has none."""
     return row["causes"] if "causes" in row else views.intent(core, bytes.fromhex(row["intent"]))["causes"]
 
@@ -130,7 +132,7 @@ def _name_of(row: Json) -> str:
     return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}{row.get('version', '')}"
 
 
-def _is_settled(core: Core, record: VerifiedRecord[Intent]) -> bool:
+def _is_settled(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
     return standing_of(core, record) in _SETTLED
 
 
@@ -223,7 +225,7 @@ class IntentChanges:
         return found
 
 
-def teller_from_here(core: Core) -> IntentChanges:
+def teller_from_here(core: CoalitionCore) -> IntentChanges:
     """Return an `IntentChanges` that begins with the present situation.
 
     A node that starts calls this before anything that waits can be decided. A later first look would find some intents

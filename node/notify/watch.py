@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
 from comity.protocol.identifiers import sha256
@@ -29,7 +29,7 @@ NEWEST: Final = 8
 """The newest records of each kind that a look compares: more than arrive in a second that matters to a person."""
 
 
-def stamp(core: Core) -> bytes:
+def stamp(core: CoalitionCore) -> bytes:
     """A digest that differs when something is new that the page shows."""
     parts = [core.holdings.epoch.id]
     # Otherwise a few records that are dated years ahead would remain the newest until then.

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.views.lineage import ANCESTORS_MAX, lineage
 from comity.protocol.spelling import column_as_written
 
@@ -24,7 +24,7 @@ NAMED_MAX: Final = 20
 """Columns in one list, and conditions of one data set. The others are counted."""
 
 
-def ancestors(core: Core, target: bytes) -> Json:
+def ancestors(core: CoalitionCore, target: bytes) -> Json:
     """Return the data sets behind a version, its own first, each with the data sets that it was made from.
 
     Raises:

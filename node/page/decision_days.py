@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.views.node_state import outcome_of
 from comity.protocol.envelope import SignedRecord
@@ -43,7 +43,7 @@ class DecisionDays:
     def __init__(self) -> None:
         self._days: dict[int, _Day] = {}
 
-    def read(self, core: Core) -> Iterator[None]:
+    def read(self, core: CoalitionCore) -> Iterator[None]:
         """Read the permits that were not read yet, a few at each step."""
         permits = {day: count for (day, kind), count in _counted(core).items() if kind == "permit"}
         left = READ_MAX
@@ -68,7 +68,7 @@ class DecisionDays:
             self._days[day] = _Day(permits[day], parts, newest)
             left -= read
 
-    def shown(self, core: Core) -> Json:
+    def shown(self, core: CoalitionCore) -> Json:
         """Return a row for each day, and the first day whose permits were read; 0 if all were."""
         counted, last = _counted(core), core.clock.now() // DAY_S
         days = range(last - DAYS + 1, last + 1)
@@ -85,12 +85,12 @@ class DecisionDays:
         return {"days": rows, "parts_since": (max(unread) + 1) * DAY_S if unread else 0}
 
 
-def _counted(core: Core) -> Mapping[tuple[int, str], int]:
+def _counted(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
     today = core.clock.now() // DAY_S
     return core.store.decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
 
 
-def _permits_of(core: Core, day: int) -> Iterator[SignedRecord]:
+def _permits_of(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
     """The permits of a day, the newest first."""
     before = ((day + 1) * DAY_S, b"")
     while found := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
@@ -101,7 +101,7 @@ def _permits_of(core: Core, day: int) -> Iterator[SignedRecord]:
         before = (found[-1].header.at, found[-1].id)
 
 
-def _allows_part(core: Core, permit: SignedRecord) -> bool:
+def _allows_part(core: CoalitionCore, permit: SignedRecord) -> bool:
     try:
         body = decode_body(permit, Permit)
         asked = [decode_body(each, Intent) for each in core.store.get([body.intent])]

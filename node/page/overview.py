@@ -16,7 +16,7 @@ from comity.attestation.judgement.following import labels_of, listing, packed
 from comity.node.api.context import in_turns
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.coalition.proposing import proposals
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
@@ -70,7 +70,7 @@ class Overview:
         ]
         return self._last | {"coalitions": [each for each in states if each]}
 
-    def read(self, first: Core) -> Iterator[dict[str, Any] | None]:
+    def read(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
         since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[Exit, int]()
@@ -99,7 +99,7 @@ class Overview:
         }
 
 
-def _add_assets(core: Core, rows: dict[str, Any]) -> Generator[None, None, None]:
+def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, None, None]:
     """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
     domains = [filed_as(each, usual_realm(core)) for each in (own.namespaces if own else ())]
@@ -127,7 +127,7 @@ def _add_assets(core: Core, rows: dict[str, Any]) -> Generator[None, None, None]
             yield
 
 
-def _refused(core: Core, since: int) -> Iterable[Any]:
+def _refused(core: CoalitionCore, since: int) -> Iterable[Any]:
     """The newest refusals, each with its causes."""
     for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
@@ -138,7 +138,7 @@ def _refused(core: Core, since: int) -> Iterable[Any]:
             }
 
 
-def _state(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> Any:
+def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, Seen]) -> Any:
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
         return None

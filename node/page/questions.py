@@ -17,7 +17,7 @@ from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copies import reason_of
 from comity.node.client.pool_forms import QuestionEntry
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.versions import held_version
 from comity.node.pooling import showing
@@ -67,7 +67,7 @@ def _is_operator(request: Request) -> bool:
     return bool(request.scope["state"]["session"].role == "operator")
 
 
-def _version(core: Core, version: str) -> dict[str, Any]:
+def _version(core: CoalitionCore, version: str) -> dict[str, Any]:
     """The time of some figures, the sites that were pooled, and why the figures are not shown any more."""
     made = held_version(core, bytes.fromhex(version))
     return {

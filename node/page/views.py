@@ -11,7 +11,7 @@ from comity.attestation.machines.releasing import classes_for_version
 from comity.node.client.coalition_choice import label
 from comity.node.client.problems import Refused
 from comity.node.coalition.proposing import proposals
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.code import review_helps
 from comity.node.facts.declined import classes_wanted
 from comity.node.facts.entitlements import credentials_for, entitled, entitlements
@@ -44,7 +44,7 @@ _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", 
 """The families of codes that the page shows."""
 
 
-def waiting(core: Core, public: str) -> Json:
+def waiting(core: CoalitionCore, public: str) -> Json:
     """Return the things that wait in all coalitions of the node, with the meaning of each code.
 
     If an intent waits for an approval, its row says whether it waits for the person with the key: their approval would
@@ -82,7 +82,7 @@ def _work(row: Json) -> str:
     return str((row["run"], row["step"], row["assets"], row["needs"]))
 
 
-def _for_person(core: Core, rows: list[Any], public: str) -> list[Json]:
+def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]:
     """Add to the rows of one coalition what the person with a key can do."""
     credentials = credentials_for(core, public) if public else []
     people = {each.body.subject for each in credentials}
@@ -123,7 +123,7 @@ def _signs(held: Json) -> bool:
     return held is not None and any(not each["why"] for each in held["signers"])
 
 
-def _classes_read(core: Core, intent: Intent) -> list[str]:
+def _classes_read(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the data classes of an intent's first inputs, and of its crossings."""
     own = (
         name
@@ -134,7 +134,7 @@ def _classes_read(core: Core, intent: Intent) -> list[str]:
     return sorted({*own, *(name for each in crossings for name in each.state.data_classes)})
 
 
-def _requester_kind(core: Core, intent: Intent) -> Json:
+def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
     """Return whether a person, an agent or an automation asks, by its credential; empty if that is not held."""
     credential = core.holdings.get(intent.credential, Credential)
     if credential is None or credential.body.subject != intent.requester:
@@ -142,21 +142,21 @@ def _requester_kind(core: Core, intent: Intent) -> Json:
     return {"requester_kind": credential.body.subject_kind}
 
 
-def _wrong(core: Core) -> dict[str, Any]:
+def _wrong(core: CoalitionCore) -> dict[str, Any]:
     newest = [each.actuation for each in own_wrong(core) if each.newest]
     made = [record for each in newest[:WRONG_MAX] if (record := core.holdings.get(each)) is not None]
     told = [told for record in made if (told := wrong_version(core, record)) is not None]
     return {"wrong": told, "wrong_more": max(0, len(newest) - WRONG_MAX)}
 
 
-def decided(core: Core) -> Json:
+def decided(core: CoalitionCore) -> Json:
     """Return the newest decisions, and whether there are older ones."""
     # Each member has a fair share of the rows, so one row more is not simply the oldest.
     older = len(newest_stored(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
     return {"rows": views.decisions(core, DECIDED_MAX), "older": older} | _here(core)
 
 
-def told(core: Core, name: str) -> Json:
+def told(core: CoalitionCore, name: str) -> Json:
     """Explain a run, an asset or anything with an id, as `comity why` does.
 
     Raises:
@@ -169,7 +169,7 @@ def told(core: Core, name: str) -> Json:
     return found | {"codes": codes_in(found)} | _here(core)
 
 
-def votes_missing(core: Core, name: str) -> tuple[bytes, ...]:
+def votes_missing(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
     """Return the votes of a decision that are not held here.
 
     The id names the decision, or an intent, whose newest decision is then used.
@@ -186,7 +186,7 @@ def votes_missing(core: Core, name: str) -> tuple[bytes, ...]:
     return tuple(vote for vote in named.body.votes if vote not in held)
 
 
-def intent(core: Core, intent_id: bytes, public: str) -> Json:
+def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     """Return one intent for a person who may approve it.
 
     The answer has the record as it was signed, what else the node knows of it, and whether a key's approval would help.
@@ -219,7 +219,7 @@ def intent(core: Core, intent_id: bytes, public: str) -> Json:
     )
 
 
-def _here(core: Core) -> dict[str, Any]:
+def _here(core: CoalitionCore) -> dict[str, Any]:
     return {"member": core.identity.member, "now": core.clock.now()}
 
 
@@ -258,13 +258,13 @@ def _codes(value: Any) -> Iterable[str]:
             yield from _codes(part)
 
 
-def credentials_elsewhere(core: Core, public: str) -> Json:
+def credentials_elsewhere(core: CoalitionCore, public: str) -> Json:
     """Return the node's other coalitions in which a key has a credential."""
     others = (each for each in core.coalitions.beside(core) if credentials_for(each, public))
     return [{"name": each.name, "coalition": each.coalition.hex()} for each in others]
 
 
-def coalitions(core: Core) -> Json:
+def coalitions(core: CoalitionCore) -> Json:
     """Return the coalitions to choose from, each with the number of things that wait in it. Empty if there is one.
 
     `option` is the value of `--coalition` for it, and `commands` are those that need this option.

@@ -23,7 +23,7 @@ from comity.node.clearance.copies import copy_request, reason_of
 from comity.node.clearance.request import Remedy
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.runner_forms import MakeAnswer, Recall
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import start_of_day
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import own_asset, own_versions, questions, why_not_taken
@@ -54,7 +54,7 @@ class Standing:
         return AnswerFrame(state, self.reason[:255] if self.is_public else "")
 
 
-def standing_of(core: Core, home: Home, question: Asked) -> Standing:
+def standing_of(core: CoalitionCore, home: Home, question: Asked) -> Standing:
     """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
     made = next(own_versions(core, question), None)
     if reason := why_not_taken(core, question):
@@ -80,7 +80,7 @@ def standing_of(core: Core, home: Home, question: Asked) -> Standing:
 
 
 def next_move(
-    core: Core, home: Home, question: Asked, pooled: bytes | None, *, conflicts: bool
+    core: CoalitionCore, home: Home, question: Asked, pooled: bytes | None, *, conflicts: bool
 ) -> Standing | MakeAnswer:
     """The job for a new version of the answer if one is due, or else the state of the answer.
 
@@ -121,7 +121,7 @@ def _has_data(home: Home, made: Made, stamp: str) -> bool:
     return kept is not None and kept.stamp == stamp
 
 
-def _over_limit(core: Core, question: Asked, offer: Offered) -> Standing | None:
+def _over_limit(core: CoalitionCore, question: Asked, offer: Offered) -> Standing | None:
     """The site counts by the time of its own records, because an asker can date a question back."""
     today, limit = start_of_day(core), offer.body.questions_per_day
     if len(core.store.places("question", today - QUESTION_S_MAX, 0)) <= limit:
@@ -137,7 +137,7 @@ def _over_limit(core: Core, question: Asked, offer: Offered) -> Standing | None:
     return Standing("waits", reason, is_public=True)
 
 
-def _job(core: Core, home: Home, question: Asked, offer: Offered, before: Made | None) -> MakeAnswer:
+def _job(core: CoalitionCore, home: Home, question: Asked, offer: Offered, before: Made | None) -> MakeAnswer:
     data, let_go = offers.data_behind(core, home, offer), False
     if before is not None and _has_data(home, before, data.stamp):
         let_go = is_let_go(core.holdings, governance_in(core), before, core.clock.now())
@@ -155,7 +155,7 @@ def _job(core: Core, home: Home, question: Asked, offer: Offered, before: Made |
     )
 
 
-def recalls(core: Core, home: Home, memory: bytes) -> list[Recall]:
+def recalls(core: CoalitionCore, home: Home, memory: bytes) -> list[Recall]:
     """The jobs that fill a new memory: one for each offer in force that uses it, in any coalition."""
     jobs: list[Recall] = []
     for coalition in core.coalitions:
@@ -167,19 +167,19 @@ def recalls(core: Core, home: Home, memory: bytes) -> list[Recall]:
     return jobs
 
 
-def _answered_sql(core: Core, table: str) -> list[str]:
+def _answered_sql(core: CoalitionCore, table: str) -> list[str]:
     """The questions about a table to which an answer has left, the oldest first."""
     of_table = (question for question in questions(core) if question.body.table == table)
     answered = (question.body.sql for question in of_table if versions_left(core, question))
     return list(dict.fromkeys(reversed(list(islice(answered, RECALLED_MAX)))))
 
 
-def versions_left(core: Core, question: Asked) -> list[Made]:
+def versions_left(core: CoalitionCore, question: Asked) -> list[Made]:
     """The versions of the answer that the asker has got, the newest first."""
     return [made for made in own_versions(core, question) if is_copied(core, made, question.member)]
 
 
-def handed_over(core: Core, home: Home, question: Asked, made: Made) -> AnswerFrame:
+def handed_over(core: CoalitionCore, home: Home, question: Asked, made: Made) -> AnswerFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
     kept = pool_files.figures_of(home, made.id)
     if kept is None:

@@ -25,7 +25,7 @@ from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StepForm
 from comity.node.client.pool_forms import CollectForm, PooledForm, QuestionForm, SiteAnswer
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_TIMEOUT_S, Service
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.questions import own_asset, own_versions, questions, why_not_asked
@@ -55,7 +55,7 @@ def _refused(message: str, hint: str = "") -> Refused:
     return Refused("question_refused", message, 409, hint)
 
 
-def ask(core: Core, form: QuestionForm, defaults: Defaults) -> Asked:
+def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Asked:
     """Sign a question, unless an equal one is open for these sites.
 
     Raises:
@@ -97,7 +97,7 @@ def _serves(earlier: Question, new: Question) -> bool:
     return set(new.sites) <= set(earlier.sites)
 
 
-def own_question(core: Core, question: str) -> Asked:
+def own_question(core: CoalitionCore, question: str) -> Asked:
     asked = core.holdings.get(id_in_form(question, "question"), Question)
     if asked is None or asked.member != core.identity.member:
         raise Refused("not_found", f"this organization has asked no question {question[:16]}", 404)
@@ -130,7 +130,7 @@ async def collect(service: Service, site: Site, question: Asked, form: CollectFo
     return await service.call(_taken, core, question, form, reply)
 
 
-def _usual_wait(core: Core, question: Asked, site: str) -> str:
+def _usual_wait(core: CoalitionCore, question: Asked, site: str) -> str:
     """A site does not say why it waits. Its offer may."""
     approvals = approvals_under(core.holdings, offers_of(core.holdings, question.body.table).get(site))
     return (
@@ -146,7 +146,7 @@ async def _reply_of(service: Service, node: str, request: AskAnswerFrame) -> Ans
     return reply if isinstance(reply, AnswerFrame) else None
 
 
-def _request(core: Core, question: Asked, form: CollectForm) -> AskAnswerFrame:
+def _request(core: CoalitionCore, question: Asked, form: CollectForm) -> AskAnswerFrame:
     pooled = next(own_versions(core, question, POOLED), None)
     read = core.holdings.get_all(pooled.body.inputs if pooled is not None else (), Actuation)
     records = (*reversed(list(chain_of(question.body.credential, core.holdings))), question)
@@ -158,7 +158,7 @@ def _request(core: Core, question: Asked, form: CollectForm) -> AskAnswerFrame:
     )
 
 
-def _taken(core: Core, question: Asked, form: CollectForm, reply: AnswerFrame) -> SiteAnswer:
+def _taken(core: CoalitionCore, question: Asked, form: CollectForm, reply: AnswerFrame) -> SiteAnswer:
     asset = asset_of(form.site, ANSWERS, question.body.table, core.coalition, question.id)
     try:
         made = core.holdings.get(admit_sidecar(core, base64.b64encode(reply.sidecar).decode()), Actuation)
@@ -178,7 +178,7 @@ def _taken(core: Core, question: Asked, form: CollectForm, reply: AnswerFrame) -
     return SiteAnswer("answered", asset=asset, file=reply.file)
 
 
-def keep_pooled(core: Core, home: Home, form: PooledForm) -> tuple[Core, Made]:
+def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[CoalitionCore, Made]:
     """Keep the file of pooled figures. Returns their record in the question's coalition."""
     version = id_in_form(form.version, "version")
     core = core.coalitions.holder(version, core)
@@ -194,7 +194,7 @@ def keep_pooled(core: Core, home: Home, form: PooledForm) -> tuple[Core, Made]:
     raise Refused("not_found", "this version has no figures that this organization has pooled", 404)
 
 
-def bundle_of(core: Core, pooled: Made) -> bytes:
+def bundle_of(core: CoalitionCore, pooled: Made) -> bytes:
     """The records for the proof of pooled figures."""
     answers = core.holdings.get_all(pooled.body.inputs, Actuation)
     offers = map(partial(offer_behind, core.holdings), answers)

@@ -16,7 +16,7 @@ from comity.node.client.pool_forms import OfferForm
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.runner_forms import OfferedData
 from comity.node.clock import DAY_S
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in, governs
 from comity.node.facts.unnamed_runs import automation_of
 from comity.node.home import data_keys, pool_files
@@ -36,7 +36,7 @@ def refused(message: str, hint: str = "") -> Refused:
     return Refused("offer_refused", message, 409, hint)
 
 
-def own_offer(core: Core, table: str) -> Offered | None:
+def own_offer(core: CoalitionCore, table: str) -> Offered | None:
     return offers_of(core.holdings, table).get(core.identity.member)
 
 
@@ -57,7 +57,7 @@ def spelled(form: OfferForm, terms: Terms) -> OfferForm:
     )
 
 
-def drafted(core: Core, home: Home, form: OfferForm) -> tuple[Offer, bool]:
+def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bool]:
     """The body of an offer, and whether its memory is new.
 
     Raises:
@@ -98,7 +98,7 @@ def drafted(core: Core, home: Home, form: OfferForm) -> tuple[Offer, bool]:
         raise Refused("form_invalid", misfit(exc), 422) from exc
 
 
-def _earlier_memory(core: Core, home: Home, form: OfferForm) -> bytes | None:
+def _earlier_memory(core: CoalitionCore, home: Home, form: OfferForm) -> bytes | None:
     """The memory of earlier offers of the same table, or of the same data in any coalition. Withdrawals keep it."""
     memories: set[bytes] = set()
     for offer in (offer for holder in core.coalitions for offer in holder.holdings.every(Offer)):
@@ -117,11 +117,11 @@ def _earlier_memory(core: Core, home: Home, form: OfferForm) -> bytes | None:
     return next(iter(memories), None)
 
 
-def source_name(core: Core, form: OfferForm) -> str:
+def source_name(core: CoalitionCore, form: OfferForm) -> str:
     return asset_id(core, form.asset) if form.asset else form.file
 
 
-def publish(core: Core, home: Home, form: OfferForm, body: Offer) -> Offered:
+def publish(core: CoalitionCore, home: Home, form: OfferForm, body: Offer) -> Offered:
     """Sign an offer in the place of the earlier ones."""
     # An equal offer of the same second would be the record that is withdrawn here.
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
@@ -132,11 +132,11 @@ def publish(core: Core, home: Home, form: OfferForm, body: Offer) -> Offered:
     return offer
 
 
-def withdraw(core: Core, table: str) -> None:
+def withdraw(core: CoalitionCore, table: str) -> None:
     core.publish(_withdrawals(core, table, "withdrawn"), durable=True)
 
 
-def _withdrawals(core: Core, table: str, reason: str) -> list[SignedRecord]:
+def _withdrawals(core: CoalitionCore, table: str, reason: str) -> list[SignedRecord]:
     own = (offer for offer in core.holdings.every(Offer) if offer.member == core.identity.member)
     standing = (offer for offer in own if not is_withdrawn(core.holdings, offer))
     return [
@@ -148,12 +148,12 @@ def _withdrawals(core: Core, table: str, reason: str) -> list[SignedRecord]:
     ]
 
 
-def memory_of(core: Core, home: Home, offer: Offer) -> Path:
+def memory_of(core: CoalitionCore, home: Home, offer: Offer) -> Path:
     restored_at = max((restore.at for restore in core.restored.read()), default=0)
     return pool_files.memory_path(home, offer.memory, restored_at)
 
 
-def data_behind(core: Core, home: Home, offer: Offered) -> OfferedData:
+def data_behind(core: CoalitionCore, home: Home, offer: Offered) -> OfferedData:
     """As `data_of`, for an offer in force."""
     form = pool_files.form_of(home, offer.id)
     if form is None:
@@ -161,7 +161,7 @@ def data_behind(core: Core, home: Home, offer: Offered) -> OfferedData:
     return data_of(core, home, form, offer.body)
 
 
-def data_of(core: Core, home: Home, form: OfferForm, offer: Offer) -> OfferedData:
+def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> OfferedData:
     """The offered data as they are now. Rules see a file as the asset with the table's name.
 
     Raises:
@@ -187,7 +187,7 @@ def data_of(core: Core, home: Home, form: OfferForm, offer: Offer) -> OfferedDat
     )
 
 
-def _versions(core: Core, asset: str) -> Table:
+def _versions(core: CoalitionCore, asset: str) -> Table:
     if member_of(asset) != core.identity.member:
         raise refused(f"{asset} is a partner's asset, and a site offers only its own")
     table = newest_table(core, asset, PRODUCTION)

@@ -24,7 +24,7 @@ from comity.node.clearance.request import Request
 from comity.node.client.pool_forms import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.questions import own_asset, own_versions, questions
 from comity.node.facts.versions import held_version
 from comity.node.home import pool_files
@@ -40,7 +40,7 @@ IN_ONE_TURN: Final = 16
 """Questions that are read before other work gets its turn."""
 
 
-def offered_tables(core: Core) -> list[OfferedTable]:
+def offered_tables(core: CoalitionCore) -> list[OfferedTable]:
     return [
         OfferedTable(
             core.coalition.hex(),
@@ -53,7 +53,7 @@ def offered_tables(core: Core) -> list[OfferedTable]:
     ]
 
 
-def _offer_entry(core: Core, offer: Offered) -> OfferEntry:
+def _offer_entry(core: CoalitionCore, offer: Offered) -> OfferEntry:
     body = offer.body
     of_site = (earlier for earlier in core.holdings.every(Offer) if earlier.member == offer.member)
     losses = (earlier for earlier in of_site if earlier.body.forgets and earlier.body.memory == body.memory)
@@ -70,7 +70,7 @@ def _offer_entry(core: Core, offer: Offered) -> OfferEntry:
     )
 
 
-def standing_offers(core: Core) -> list[Offered]:
+def standing_offers(core: CoalitionCore) -> list[Offered]:
     """The offers that this organization has not withdrawn."""
     tables = sorted({offer.body.table for offer in core.holdings.every(Offer)})
     return list(filter(None, (offers.own_offer(core, table) for table in tables)))
@@ -81,7 +81,7 @@ def failure_of(done: Done) -> str:
     return ": ".join(filter(None, (done.message, done.private)))
 
 
-def own_offer(core: Core, home: Home, offer: Offered, checked: Done) -> OwnOffer:
+def own_offer(core: CoalitionCore, home: Home, offer: Offered, checked: Done) -> OwnOffer:
     form, table = pool_files.form_of(home, offer.id), offer.body.table
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
@@ -95,7 +95,7 @@ def own_offer(core: Core, home: Home, offer: Offered, checked: Done) -> OwnOffer
 
 
 def question_entries(
-    core: Core, home: Home, failures: Mapping[bytes, Standing], limit: int, beginning: str = ""
+    core: CoalitionCore, home: Home, failures: Mapping[bytes, Standing], limit: int, beginning: str = ""
 ) -> Iterator[list[QuestionEntry] | None]:
     """The newest questions whose ids have a beginning. Yields None in between, so that other work gets its turn."""
     entries: list[QuestionEntry] = []
@@ -113,7 +113,7 @@ def question_entries(
     yield entries
 
 
-def question_entry(core: Core, question: Asked) -> QuestionEntry:
+def question_entry(core: CoalitionCore, question: Asked) -> QuestionEntry:
     body, is_own = question.body, question.member == core.identity.member
     pooled = next(own_versions(core, question, POOLED), None)
     return QuestionEntry(
@@ -133,7 +133,7 @@ def question_entry(core: Core, question: Asked) -> QuestionEntry:
 
 
 def _with_answer(
-    core: Core, home: Home, question: Asked, entry: QuestionEntry, failure: Standing | None
+    core: CoalitionCore, home: Home, question: Asked, entry: QuestionEntry, failure: Standing | None
 ) -> QuestionEntry:
     left = [made.id.hex() for made in answers.versions_left(core, question)]
     newest = next((made.id.hex() for made in own_versions(core, question)), "")
@@ -144,7 +144,7 @@ def _with_answer(
     )
 
 
-def figures_of(core: Core, home: Home, version: bytes) -> FigureTable:
+def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
     """The figures that this organization has pooled, or those of an own answer that has left.
 
     Raises:
@@ -162,7 +162,7 @@ def figures_of(core: Core, home: Home, version: bytes) -> FigureTable:
     return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))
 
 
-def delete_out_of_date(core: Core, home: Home) -> None:
+def delete_out_of_date(core: CoalitionCore, home: Home) -> None:
     for version, path in pool_files.files_of_figures(home).items() if last_withdrawal(core) else ():
         if core.holdings.adverse_about({version}) and out_of_date(core.holdings, version, core.clock.now()):
             path.unlink(missing_ok=True)

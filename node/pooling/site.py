@@ -21,7 +21,7 @@ from comity.node.agents.runners import POOL, Runners
 from comity.node.client.pool_forms import OfferChange, OfferForm, OwnOffer
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Remember
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_EVERY_S, Service
 from comity.node.facts.questions import own_asset, own_versions, why_not_taken
 from comity.node.facts.results import Made
@@ -287,12 +287,12 @@ class Site:
                     log.warning("offer_misfit", table=offer.body.table)
 
 
-def _open_questions(core: Core, after: int) -> list[int]:
+def _open_questions(core: CoalitionCore, after: int) -> list[int]:
     """The places in the store of the questions that may still be open."""
     return core.store.places("question", core.clock.now() - QUESTION_S_MAX, after)
 
 
-def _without_answer(core: Core, places: list[int]) -> Iterator[list[Asked]]:
+def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[Asked]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
     if core.is_set_back or not showing.standing_offers(core):
         return

@@ -17,7 +17,7 @@ from prometheus_client import generate_latest
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
 from comity.node.client.answers import LogStatus
 from comity.node.core.coalitions import certificate_end
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
@@ -220,7 +220,7 @@ def _standing(service: Service) -> _Standing:
     )
 
 
-def _waits_since(core: Core, open_ones: list[Pursuit]) -> Iterator[int]:
+def _waits_since(core: CoalitionCore, open_ones: list[Pursuit]) -> Iterator[int]:
     """Yield since when each intent and each held run waits. A held run may have had several intents, or have none."""
     yield from (pursuit.intent.header.at for pursuit in open_ones)
     yield from (held.since for held in held_runs(core))

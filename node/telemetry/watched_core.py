@@ -16,7 +16,7 @@ from comity.attestation.machines.holdings import Admission
 from comity.attestation.machines.requester_events import Effect, SendAsk, Settled, StoreOwn
 from comity.attestation.machines.voter import AskArrived
 from comity.node.clock import Clock
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
@@ -38,11 +38,11 @@ MALFORMED: Final = "malformed"
 """The reason for records that cannot be decoded: such an error has a sentence and no code."""
 
 
-class WatchedCore(Core):
-    """A `Core` that logs and counts what it does.
+class WatchedCore(CoalitionCore):
+    """A `CoalitionCore` that logs and counts what it does.
 
     Args:
-        metrics: the metrics that it counts into. The other arguments are those of `Core`.
+        metrics: the metrics that it counts into. The other arguments are those of `CoalitionCore`.
     """
 
     def __init__(

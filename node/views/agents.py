@@ -8,7 +8,7 @@ from comity.attestation.machines.gathering import chain_of
 from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails, AgentSummary
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.selections import Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import parted, requests_of, start_of_day, suspended_until, suspensions
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.views import lists, node_state
@@ -17,7 +17,7 @@ CALLS_USUAL: Final = 50
 IN_FORCE: Final = ("in force", "replaced")
 
 
-def credentials(core: Core, key: str = "") -> list[AgentCredential]:
+def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
     """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
     found: list[tuple[int, AgentCredential]] = []
     for coalition in core.coalitions.present():
@@ -44,7 +44,7 @@ def credentials(core: Core, key: str = "") -> list[AgentCredential]:
     return [row for _, row in sorted(found, key=lambda pair: -pair[0])]
 
 
-def agents(core: Core) -> list[AgentSummary]:
+def agents(core: CoalitionCore) -> list[AgentSummary]:
     """All agents that have credentials, this organization's first."""
     found: dict[str, AgentSummary] = {}
     for row in credentials(core):
@@ -80,7 +80,7 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
 
 
 def details(
-    core: Core, name: str, before: str = "", since: int = 0, limit: int = CALLS_USUAL
+    core: CoalitionCore, name: str, before: str = "", since: int = 0, limit: int = CALLS_USUAL
 ) -> AgentDetails:
     """An agent with one page of its calls.
 

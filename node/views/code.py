@@ -11,7 +11,7 @@ from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.code_notes import files_in, keep_sources, lists_given, lists_kept, statements_for
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.code import Code, chain_now, changes_in, changes_said, reviews_lacking, statement_row
 from comity.node.facts.standings import is_open
@@ -33,7 +33,7 @@ _Known: TypeAlias = Callable[[str], set[str]]
 _Waiting: TypeAlias = tuple[VerifiedRecord[Intent], bytes, TermForm]
 
 
-def _assets(core: Core, form: CodeForm, known: _Known) -> dict[str, str]:
+def _assets(core: CoalitionCore, form: CodeForm, known: _Known) -> dict[str, str]:
     """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
     found: dict[str, str] = {}
     for name in form.sources.assets:
@@ -48,7 +48,7 @@ def _assets(core: Core, form: CodeForm, known: _Known) -> dict[str, str]:
     return found
 
 
-def _known(core: Core, domain: str) -> set[str]:
+def _known(core: CoalitionCore, domain: str) -> set[str]:
     """The assets of a domain that have a version or a recent request."""
     newest = core.store.of_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
     asked = core.holdings.get_all((each.id for each in newest), Intent)
@@ -56,14 +56,14 @@ def _known(core: Core, domain: str) -> set[str]:
     return recent.union(assets_below(core.store, domain, core.coalition))
 
 
-def keep_code(core: Core, form: CodeForm) -> list[CodeLook]:
+def keep_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     """Keep the lists of a checkout, and answer as `look_at_code` does."""
     found = look_at_code(core, form)
     keep_sources(core, form.sources, _assets(core, form, cache(partial(_known, core))))
     return found
 
 
-def look_at_code(core: Core, form: CodeForm) -> list[CodeLook]:
+def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     """The code of each asset of a form, in its order.
 
     Raises:
@@ -141,6 +141,6 @@ def _look(
     }
 
 
-def statements_listed(core: Core) -> list[CodeStatement]:
+def statements_listed(core: CoalitionCore) -> list[CodeStatement]:
     """The newest statements about code."""
     return [statement_row(core, each) for each in statements_for(core, "", STATEMENTS_LISTED_MAX)]

@@ -10,7 +10,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes, read_version
 from comity.attestation.judgement.following import Label, labels_of, listing
 from comity.node.client.column_forms import ColumnCopy
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import state_of
 from comity.protocol.column_classes import PLAIN, column_key, stems
 from comity.protocol.editions import Edition
@@ -26,7 +26,12 @@ VERSIONS_MAX: Final = 200
 
 
 def column_origins(
-    core: Core, governance: Governance, intent: Intent, permit: Permit, output: PermittedClass, column: str
+    core: CoalitionCore,
+    governance: Governance,
+    intent: Intent,
+    permit: Permit,
+    output: PermittedClass,
+    column: str,
 ) -> list[ColumnOrigin]:
     """The classes of a column under a permit. The column has the spelling of records."""
     group = output.group
@@ -46,7 +51,7 @@ def column_origins(
     ]
 
 
-def column_copies(core: Core, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
+def column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
     """The copies that a step has found. Only its own node knows the sources that lie in another coalition."""
     copies = state_of(core, intent.id).column_copies or [
         ColumnCopy(group.asset, column_as_written(note.name), column_as_written(source), [])
@@ -83,7 +88,11 @@ def _sources(group: ItemClass, names: Iterable[str]) -> frozenset[str]:
 
 
 def _of_inputs(
-    core: Core, governance: Governance, outputs: list[PermittedClass], output: PermittedClass, column: str
+    core: CoalitionCore,
+    governance: Governance,
+    outputs: list[PermittedClass],
+    output: PermittedClass,
+    column: str,
 ) -> set[Label]:
     """The classes of the columns that a column is made from."""
     if governance.edition < Edition.THIRD:
@@ -98,7 +107,9 @@ def _of_inputs(
     return {label for by_name in found for labels in by_name.values() for label in labels}
 
 
-def _first_columns(core: Core, governance: Governance, group: ItemClass, column: str) -> dict[Label, str]:
+def _first_columns(
+    core: CoalitionCore, governance: Governance, group: ItemClass, column: str
+) -> dict[Label, str]:
     """The column in which each class was given, as far as this node holds the versions in between."""
     found = dict.fromkeys(_given(governance, group, column), column)
     names = _sources(group, [column])

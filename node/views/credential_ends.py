@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.clock import DAY_S
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import credential_state, replaced_since
 from comity.protocol.governance import Credential
 
@@ -19,7 +19,7 @@ MADE_TO_END_S: Final = 7 * DAY_S
 """A shorter credential is for one piece of work, or a program renews it. Nobody gets a notice."""
 
 
-def credential_ends(core: Core, now: int) -> dict[str, int]:
+def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
     """When the first credential ends that somebody has to renew, by the kind of its subject; 0 if there is none.
 
     Only credentials count that are in force, with all credentials above them, and that no other credential

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import assets_below, heads_by_asset
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views.node_state import credentials
@@ -23,7 +23,7 @@ LISTED_MAX: Final = 8
 """Assets that the answer names."""
 
 
-def departure(core: Core, member: str) -> Departure:
+def departure(core: CoalitionCore, member: str) -> Departure:
     """List everything that ends or cannot be used any more when a member has left.
 
     Raises:
@@ -63,7 +63,7 @@ def departure(core: Core, member: str) -> Departure:
     }
 
 
-def _read(core: Core, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
+def _read(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
     """The records with these ids that are held, a few at a time."""
     wanted = iter(ids)
     while portion := list(islice(wanted, QUERY_ROWS_MAX)):

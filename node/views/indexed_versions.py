@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from comity.attestation.machines.aftermath import taken_back
 from comity.node.client.subject_forms import DecisionInput, IndexedPage, IndexedVersion
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import own_heads
 from comity.node.facts.assets import asset_id
@@ -21,7 +21,7 @@ PAGE_INPUTS: Final = 2_000
 """A page ends after so many records, or after so many inputs. Other work of the node waits meanwhile."""
 
 
-def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
+def indexed_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     """The versions with an index that were filed after a place, of one asset or of all."""
     wanted, inputs = asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []
@@ -36,7 +36,7 @@ def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
     return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
 
 
-def _version(core: Core, made: VerifiedRecord[Actuation]) -> IndexedVersion:
+def _version(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> IndexedVersion:
     body = made.body
     asked = core.holdings.get(body.intent, Intent)
     intent = asked.body if asked is not None else None
@@ -70,7 +70,7 @@ def _named(actuation: bytes, made: VerifiedRecord[Actuation] | None) -> Decision
 
 
 def _state(
-    core: Core, made: VerifiedRecord[Actuation]
+    core: CoalitionCore, made: VerifiedRecord[Actuation]
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
     if outcomes := taken_back(core.holdings, made):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"

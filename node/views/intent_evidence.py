@@ -10,7 +10,7 @@ from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.machines.gathering import gather
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.plain_values import plain
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
 from comity.node.facts.standings import governance_of, newest_decision
 from comity.protocol.execution import Ask, Attestation, Intent
@@ -24,7 +24,7 @@ def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:
     return [{**asdict(line), "deciding": line is limiting} for line in appraisal.lines]
 
 
-def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
+def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
     """The evidence on which an intent was decided, or else its newest; empty if this node holds none.
 
     If the epoch has publishers, it says whether their reference values name its code, and its packages.
@@ -59,7 +59,7 @@ def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str,
     return [shown | _recognised(core, newest.body)]
 
 
-def _recognised(core: Core, evidence: Attestation) -> dict[str, bool]:
+def _recognised(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
     publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
     known = [
         record.body

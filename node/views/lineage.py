@@ -21,7 +21,7 @@ from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Listed
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.crossed import crossed_into
 from comity.node.core.reach import OUT
@@ -61,7 +61,7 @@ FOREIGN: Final = "foreign_lineage"
 Choice: TypeAlias = Callable[[list[VerifiedRecord[Actuation]]], Listed]
 
 
-def partitions(core: Core, slots: list[Head]) -> PartitionList:
+def partitions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for slot in slots:
@@ -77,7 +77,7 @@ def partitions(core: Core, slots: list[Head]) -> PartitionList:
     return {"asset": slots[0].asset, "partitions": rows}
 
 
-def read_ahead(core: Core, target: bytes) -> Iterator[None]:
+def read_ahead(core: CoalitionCore, target: bytes) -> Iterator[None]:
     """Read all records that a target depends on into memory, a part at each step.
 
     A version may have ten thousand ancestors. Asks of other members are answered between the steps.
@@ -94,12 +94,12 @@ def read_ahead(core: Core, target: bytes) -> Iterator[None]:
             yield
 
 
-def missing_ancestors(core: Core, target: bytes) -> tuple[bytes, ...]:
+def missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
     """The ids of records that a proof of the target needs and that are missing here."""
     return close((target,), core.holdings.get)[1]
 
 
-def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
+def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) -> Lineage:
     """The versions that a target was made from, the nearest first.
 
     Args:
@@ -143,23 +143,23 @@ def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
     }
 
 
-def _behind(core: Core, made: VerifiedRecord[Actuation]) -> dict[bytes, dict[bytes, Core]]:
+def _behind(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> dict[bytes, dict[bytes, CoalitionCore]]:
     """For each crossing into a version of this organization, the records behind it, each with its core."""
-    found: dict[bytes, dict[bytes, Core]] = {}
+    found: dict[bytes, dict[bytes, CoalitionCore]] = {}
     for origin, slot in crossed_into(core, made):
         records = sorted(core.coalitions.versions_in(slot), key=lambda pair: not pair[0].is_alone)
         found.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
     return found
 
 
-def _row_in(core: Core, holder: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
+def _row_in(core: CoalitionCore, holder: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVersion:
     row = version_row(holder, made)
     if holder is not core:
         row["coalition"] = holder.name
     return row
 
 
-def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
+def version_row(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
     body, state = made.body, made.header.governance
@@ -214,7 +214,7 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
 
 
 def vouched_under(
-    core: Core, permit: Permit, asset: str = "", partition: str | None = None
+    core: CoalitionCore, permit: Permit, asset: str = "", partition: str | None = None
 ) -> list[VouchedData]:
     """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
     holdings = core.holdings
@@ -232,7 +232,7 @@ def vouched_under(
     return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
 
 
-def _crossings(core: Core, intent: Intent, made: VerifiedRecord[Actuation]) -> list[CrossedData]:
+def _crossings(core: CoalitionCore, intent: Intent, made: VerifiedRecord[Actuation]) -> list[CrossedData]:
     behind, groups = (
         _behind(core, made),
         (group for group in intent.classes if group.asset == made.body.asset),
@@ -264,7 +264,7 @@ def _governance(state: GovernanceState) -> VersionGovernance:
     }
 
 
-def _codes_against(core: Core, made: VerifiedRecord[Actuation]) -> frozenset[str]:
+def _codes_against(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> frozenset[str]:
     """Why a version may not be used, as codes; empty if nobody reported anything."""
     if not core.holdings.adverse_about({made.id}) and not core.holdings.slot_rivals(made):
         return frozenset()
@@ -290,7 +290,7 @@ def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
     }
 
 
-def bundle(core: Core, target: bytes) -> bytes:
+def bundle(core: CoalitionCore, target: bytes) -> bytes:
     """The bundle with which anybody can verify a target.
 
     Raises:

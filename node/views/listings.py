@@ -16,7 +16,7 @@ from typing import Final, TypeAlias, TypeVar
 from comity.attestation.policy.releases import class_within
 from comity.node.client.problems import Refused
 from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.fair_shares import age_of, fair_share, newest_of_each
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
@@ -39,7 +39,7 @@ _LATEST: Final[Place] = (INT_MAX, "ff" * DIGEST_BYTES)
 """No entry has a later place."""
 
 
-def newest_stored(core: Core, kinds: Sequence[str], most: int) -> list[SignedRecord]:
+def newest_stored(core: CoalitionCore, kinds: Sequence[str], most: int) -> list[SignedRecord]:
     """The newest stored records of some kinds, at most `most` of them."""
 
     def of(member: str | None, count: int) -> list[SignedRecord]:
@@ -115,7 +115,7 @@ class Filter:
         return self.wanted.limit or LISTED_MAX
 
     @classmethod
-    def of(cls, core: Core, wanted: Selection, outcomes: Sequence[str] = ()) -> Filter:
+    def of(cls, core: CoalitionCore, wanted: Selection, outcomes: Sequence[str] = ()) -> Filter:
         """Read a selection.
 
         Args:
@@ -162,7 +162,7 @@ class Filter:
 
 
 def page_of_records(
-    core: Core, kinds: Sequence[str], chosen: Filter, row: Callable[[SignedRecord], object]
+    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, row: Callable[[SignedRecord], object]
 ) -> Listed:
     """One page of stored records, the newest first.
 
@@ -197,7 +197,7 @@ def page_of_records(
     return Listed(rows)
 
 
-def _counted(core: Core, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
+def _counted(core: CoalitionCore, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
     """How many stored records are left out from a place on, without those that are `shown`."""
     before, most = (start[0], bytes.fromhex(start[1])), LEFT_OUT_MAX + 1
     found = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
@@ -222,7 +222,9 @@ def page_of_rows(
     return Listed(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
 
 
-def _candidates(core: Core, kinds: Sequence[str], chosen: Filter, start: Place) -> Iterator[SignedRecord]:
+def _candidates(
+    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, start: Place
+) -> Iterator[SignedRecord]:
     """The intents, or the decisions, that may be wanted, from a place on and the newest first.
 
     The store finds the intents for one asset. Decisions are found through them, unless they are too many to read.
@@ -249,7 +251,7 @@ def _candidates(core: Core, kinds: Sequence[str], chosen: Filter, start: Place) 
     return iter(sorted(decisions.values(), key=age_of, reverse=True))
 
 
-def _stored(core: Core, kinds: Sequence[str], member: str, start: Place) -> Iterator[SignedRecord]:
+def _stored(core: CoalitionCore, kinds: Sequence[str], member: str, start: Place) -> Iterator[SignedRecord]:
     """The stored records of some kinds from a place on, the newest first."""
     of_kind = partial(core.store.of_kind, coalition=core.coalition, member=member or None)
     return heapq.merge(*(_paged(partial(of_kind, kind), start) for kind in kinds), key=age_of, reverse=True)

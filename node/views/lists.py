@@ -9,7 +9,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.answers import IntentStanding
 from comity.node.client.selections import Listed, Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts import revocations as taken_back
 from comity.node.facts.entitlements import approvals_of, credential_of
 from comity.node.facts.standings import SEEN, data_classes_of, governance_at, governance_of, newest_decision
@@ -32,7 +32,7 @@ _OUTCOMES: Final = ("execute", "restrict", "refuse")
 _STATES: Final = ("in force", "not yet", "expired", "revoked", "suspended")
 
 
-def intents(core: Core, wanted: Selection) -> Listed:
+def intents(core: CoalitionCore, wanted: Selection) -> Listed:
     """Intents, the newest first."""
     chosen = Filter.of(core, wanted, (*_OUTCOMES, "defer", *get_args(IntentStanding)))
 
@@ -45,7 +45,7 @@ def intents(core: Core, wanted: Selection) -> Listed:
     return page_of_records(core, ("intent",), chosen, row)
 
 
-def _words_for(core: Core, row: IntentSummary) -> Iterator[str]:
+def _words_for(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
     """The standing of an intent, and its outcome; for a partner's undecided intent, this organization's vote."""
     yield row["standing"]
     if row["standing"] == SEEN:
@@ -59,7 +59,7 @@ def _words_for(core: Core, row: IntentSummary) -> Iterator[str]:
             yield views.outcome_of(decision.body, intent.body)
 
 
-def decisions(core: Core, wanted: Selection) -> Listed:
+def decisions(core: CoalitionCore, wanted: Selection) -> Listed:
     """Permits and refusals, the newest first."""
     chosen = Filter.of(core, wanted, (*_OUTCOMES, "permitted", "refused"))
     only_by_record = Selection(wanted.since, wanted.before, member=wanted.member, limit=wanted.limit)
@@ -92,7 +92,7 @@ def _may_be_wanted(intent: SignedRecord, chosen: Filter) -> bool:
 
 
 def _was_wanted(
-    core: Core, intent: VerifiedRecord[Intent], chosen: Filter, decision: Decision | None = None
+    core: CoalitionCore, intent: VerifiedRecord[Intent], chosen: Filter, decision: Decision | None = None
 ) -> bool:
     """As `_is_wanted`, with the classes that the data had at the time of the decision."""
     then = governance_of(core, intent, decision) if chosen.wanted.data_class else None
@@ -100,7 +100,7 @@ def _was_wanted(
 
 
 def _is_wanted(
-    core: Core, intent: VerifiedRecord[Intent], chosen: Filter, governance: Governance | None
+    core: CoalitionCore, intent: VerifiedRecord[Intent], chosen: Filter, governance: Governance | None
 ) -> bool:
     """Whether an intent is about data of a wanted class, and of a wanted person: the requester or an approver."""
     if chosen.wanted.data_class:
@@ -110,7 +110,7 @@ def _is_wanted(
     return chosen.of_people(_people(core, intent))
 
 
-def _people(core: Core, intent: VerifiedRecord[Intent]) -> Iterator[str]:
+def _people(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[str]:
     """The requester of an intent, and those who approved it."""
     yield intent.body.requester
     for approval in approvals_of(core, intent):
@@ -119,7 +119,7 @@ def _people(core: Core, intent: VerifiedRecord[Intent]) -> Iterator[str]:
             yield credential.subject
 
 
-def waiting(core: Core, wanted: Selection) -> Listed:
+def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
     """Everything that waits, the oldest first."""
     chosen = Filter.of(core, wanted, ("defer", *sorted(UNDECIDED), SEEN, "unasked"))
 
@@ -147,7 +147,7 @@ def _place_of_waiting(row: Any) -> tuple[int, str]:
     return place_of(row["at"], named or sha256(f"{row['run']} {row['step']}".encode()).hex())
 
 
-def revocations(core: Core, wanted: Selection) -> Listed:
+def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
     """Revocations and suspensions, the newest first."""
     chosen = Filter.of(core, wanted, ("revocation", "suspension"))
     found = [
@@ -167,7 +167,7 @@ def revocations(core: Core, wanted: Selection) -> Listed:
     return Listed([taken_back.row_of(core, record) for record in page.rows], page.next)
 
 
-def _is_about(core: Core, revocation: AnyRecord, chosen: Filter) -> bool:
+def _is_about(core: CoalitionCore, revocation: AnyRecord, chosen: Filter) -> bool:
     """Whether a revocation names a record about the wanted person, assets and class of authority."""
     for subject in revocation.header.subject:
         held = core.holdings.get(subject)
@@ -182,7 +182,7 @@ def _is_about(core: Core, revocation: AnyRecord, chosen: Filter) -> bool:
     return False
 
 
-def credentials(core: Core, wanted: Selection) -> Listed:
+def credentials(core: CoalitionCore, wanted: Selection) -> Listed:
     """Credentials, this organization's first. For a page, or for some time, the last that began are first."""
     chosen = Filter.of(core, wanted, (*_STATES, "replaced", "void"))
     rows: list[Any] = [
@@ -197,7 +197,7 @@ def credentials(core: Core, wanted: Selection) -> Listed:
     return _all_or_page(rows, lambda row: place_of(row["not_before"], row["credential"]), "member", chosen)
 
 
-def transitions(core: Core, wanted: Selection) -> Listed:
+def transitions(core: CoalitionCore, wanted: Selection) -> Listed:
     """Statements of owners about their data, in the order of `credentials`."""
     chosen = Filter.of(core, wanted, _STATES)
     rows: list[Any] = [
@@ -212,7 +212,7 @@ def transitions(core: Core, wanted: Selection) -> Listed:
     return _all_or_page(rows, lambda row: place_of(row["not_before"], row["transition"]), "member", chosen)
 
 
-def _classes_below(core: Core, pattern: str, since: int) -> Iterator[str]:
+def _classes_below(core: CoalitionCore, pattern: str, since: int) -> Iterator[str]:
     """The data classes that assets matching a pattern have by the policies in force, or had at a time."""
     found = (core.holdings.governance(), governance_at(core, since))
     for bundle in (bundle for governance in found if governance is not None for bundle in governance.bundles):
@@ -221,7 +221,7 @@ def _classes_below(core: Core, pattern: str, since: int) -> Iterator[str]:
         yield from (rule.data_class for rule in (*rules, *([first] if first is not None else [])))
 
 
-def releases(core: Core, wanted: Selection) -> Listed:
+def releases(core: CoalitionCore, wanted: Selection) -> Listed:
     """Agreements to copies for partners, and the copies that wait for one, by asset. A page has the newest first."""
     chosen = Filter.of(core, wanted, ("approved", "waiting", "declined", "outdated"))
     rows: list[Any] = [
@@ -251,7 +251,7 @@ def _all_or_page(
     return page_of_rows(rows, place, lambda row: str(row[member]), chosen)
 
 
-def lineage(core: Core, target: bytes, wanted: Selection) -> Lineage:
+def lineage(core: CoalitionCore, target: bytes, wanted: Selection) -> Lineage:
     """The lineage of a version. If the reader chooses versions, a page of them, the newest first.
 
     Raises:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.attestation.logs.notes import SIGNS, Verifier
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates
 from comity.node.store.notes import Cosigned
 from comity.protocol.toml_values import date_of
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from comity.node.client.answers import LogStatus
 
 
-def log_status(core: Core) -> LogStatus | None:
+def log_status(core: CoalitionCore) -> LogStatus | None:
     """The state of the log in one coalition; None if the node's key has begun no log there."""
     log, store = core.log, core.store
     if not log.origin:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from comity.node.coalition.meeting import ADD_ADDRESS, Meeting, listed, meeting, with_address
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import Seen
 from comity.protocol.governance import Address
 from comity.protocol.identifiers import member_of
@@ -32,7 +32,7 @@ class Sight:
         earlier: the members that run a release without relays.
     """
 
-    def __init__(self, core: Core, seen: Mapping[str, Seen]) -> None:
+    def __init__(self, core: CoalitionCore, seen: Mapping[str, Seen]) -> None:
         self._core, self._own = core, core.identity.member
         epoch = core.holdings.epoch
         self._members = frozenset(epoch.members if self._own in epoch.members else ())

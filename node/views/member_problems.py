@@ -13,7 +13,7 @@ from comity.attestation.authority.signing import key_id
 from comity.attestation.machines.nodes_in_force import certificates_in_force, ended_certificates, is_rooted
 from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.peers import Seen
 from comity.node.views.meeting_now import Sight
@@ -43,7 +43,9 @@ class MemberProblem:
     cure: str = ""
 
 
-def problem_of(core: Core, member: str, seen: Mapping[str, Seen], *, connected: bool) -> MemberProblem:
+def problem_of(
+    core: CoalitionCore, member: str, seen: Mapping[str, Seen], *, connected: bool
+) -> MemberProblem:
     """The problem of a member, or of this node itself; without a sentence if there is none."""
     if member == core.identity.member:
         own = _own(core, seen)
@@ -59,7 +61,7 @@ def problem_of(core: Core, member: str, seen: Mapping[str, Seen], *, connected: 
     return _certified(core, member) or _of_connection(member, faults)
 
 
-def voting_members(core: Core) -> frozenset[str]:
+def voting_members(core: CoalitionCore) -> frozenset[str]:
     """The members whose votes count in the newest epoch, if their nodes give any.
 
     The vote of a node counts if a present key of its organization has signed the certificate of the node.
@@ -73,7 +75,7 @@ def voting_members(core: Core) -> frozenset[str]:
     return frozenset(voting) - holdings.discounted(holdings.epoch.id)
 
 
-def undecidable(core: Core, seen: Mapping[str, Seen]) -> str:
+def undecidable(core: CoalitionCore, seen: Mapping[str, Seen]) -> str:
     """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
     if core.is_set_back:
         return (
@@ -83,7 +85,7 @@ def undecidable(core: Core, seen: Mapping[str, Seen]) -> str:
     return Sight(core, seen).undecidable()
 
 
-def coalitions_out(core: Core) -> list[CoalitionOut]:
+def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
     every = core.coalitions
     found = [(each.name, each.coalition, each.problem) for each in every.out]
@@ -104,7 +106,7 @@ def coalitions_out(core: Core) -> list[CoalitionOut]:
     return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in found]
 
 
-def _rooted(core: Core, member: str) -> MemberProblem:
+def _rooted(core: CoalitionCore, member: str) -> MemberProblem:
     found = [r for r in certificates_in_force(core.holdings, core.clock.now()) if r.member == member]
     if not found or any(is_rooted(record, core.holdings) for record in found):
         return _second_node(core, member)
@@ -115,7 +117,7 @@ def _rooted(core: Core, member: str) -> MemberProblem:
     )
 
 
-def _second_node(core: Core, member: str) -> MemberProblem:
+def _second_node(core: CoalitionCore, member: str) -> MemberProblem:
     """The problem of a member with several nodes that can vote (docs/spec/decision.md section 5.5).
 
     The cure keeps the node that speaks in ballots, or else the one that was certified first. A node keeps its name when
@@ -137,7 +139,7 @@ def _second_node(core: Core, member: str) -> MemberProblem:
     )
 
 
-def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
+def _own(core: CoalitionCore, seen: Mapping[str, Seen]) -> MemberProblem:
     now, own = core.clock.now(), core.identity
     certificate = core.holdings.get(own.author.authority, NodeCertificate)
     ends = certificate_end(core)
@@ -188,7 +190,7 @@ def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
     return MemberProblem()
 
 
-def _certified(core: Core, member: str) -> MemberProblem | None:
+def _certified(core: CoalitionCore, member: str) -> MemberProblem | None:
     """The problem with a member's certificates; None if one is in force."""
     now = core.clock.now()
     if any(record.member == member for record in certificates_in_force(core.holdings, now)):
@@ -229,7 +231,7 @@ def _of_connection(member: str, faults: Mapping[str, PeerFault]) -> MemberProble
     return MemberProblem()
 
 
-def proofs_held(core: Core) -> dict[str, Misbehaviour]:
+def proofs_held(core: CoalitionCore) -> dict[str, Misbehaviour]:
     """The valid proofs against each member: their number, and the first `PROOFS_SHOWN_MAX`, those about logs first."""
     accused, of_logs = core.holdings.accused.proofs(), dict[str, dict[bytes, str]]()
     for proof, shown in proofs_of_two_histories(core):

@@ -18,7 +18,7 @@ from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
 from comity.node.client.problems import Refused, not_found
 from comity.node.coalition.tolerance import tolerance
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import Seen
 from comity.node.core.reach import EVERY_ASSET
 from comity.node.facts.answers import answer, claimed_outputs
@@ -92,7 +92,7 @@ PARTITIONS_LISTED_MAX: Final = 8
 
 
 def status(
-    core: Core,
+    core: CoalitionCore,
     connected: frozenset[str],
     addresses: tuple[str, ...],
     seen: Mapping[str, Seen],
@@ -175,11 +175,11 @@ def _since(member: str, reachable: AbstractSet[str], seen: Mapping[str, Seen]) -
     return (min if up else max)(times, default=0)
 
 
-def _versions(core: Core, member: str) -> list[str]:
+def _versions(core: CoalitionCore, member: str) -> list[str]:
     return sorted({said for node, said in core.node_versions.items() if said and member_of(node) == member})
 
 
-def _waiting_first(core: Core) -> list[WaitingBrief]:
+def _waiting_first(core: CoalitionCore) -> list[WaitingBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
     pursuits = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in UNDECIDED]
     pursuits.sort(key=lambda pursuit: (pursuit.intent.header.at, pursuit.intent.id), reverse=True)
@@ -195,7 +195,7 @@ def _waiting_first(core: Core) -> list[WaitingBrief]:
     ]
 
 
-def coalition(core: Core, addresses: dict[str, tuple[str, ...]]) -> Coalition:
+def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
     """The members, the rules, and how many faults the coalition tolerates.
 
     Args:
@@ -231,7 +231,7 @@ def coalition(core: Core, addresses: dict[str, tuple[str, ...]]) -> Coalition:
 
 
 def _nodes(
-    core: Core,
+    core: CoalitionCore,
     certificates: list[VerifiedRecord[NodeCertificate]],
     member: str,
     addresses: dict[str, tuple[str, ...]],
@@ -255,7 +255,7 @@ def _nodes(
     return [nodes[name][1] for name in sorted(nodes)]
 
 
-def _policy(core: Core, digest: bytes) -> PolicyEntry:
+def _policy(core: CoalitionCore, digest: bytes) -> PolicyEntry:
     record = core.holdings.with_body("policy", digest)
     if not is_a(record, Policy):
         return {"digest": digest.hex(), "held": False}
@@ -283,7 +283,7 @@ def _rule(rule: AssetRule) -> GovernedAssets:
     }
 
 
-def governed(core: Core) -> dict[str, Any] | None:
+def governed(core: CoalitionCore) -> dict[str, Any] | None:
     """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
     for coalition in core.coalitions:
@@ -298,7 +298,7 @@ def governed(core: Core) -> dict[str, Any] | None:
     return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
 
 
-def governed_form(core: Core) -> GovernedForm:
+def governed_form(core: CoalitionCore) -> GovernedForm:
     """The same for workers, who cannot read the home, with the assets under observation.
 
     Raises:
@@ -310,7 +310,7 @@ def governed_form(core: Core) -> GovernedForm:
     return GovernedForm(**found, observed=list(core.observed().patterns))
 
 
-def credentials(core: Core) -> list[CredentialEntry]:
+def credentials(core: CoalitionCore) -> list[CredentialEntry]:
     """The credentials that this node holds, this organization's first."""
     rows: list[CredentialEntry] = []
     now = core.clock.now()
@@ -337,7 +337,7 @@ def credentials(core: Core) -> list[CredentialEntry]:
 # Intents and decisions
 
 
-def intent_row(core: Core, record: VerifiedRecord[Intent]) -> IntentSummary:
+def intent_row(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
     """One intent in short."""
     body = record.body
     own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
@@ -371,7 +371,7 @@ def _slots(body: Intent) -> list[RequestedAsset]:
     ]
 
 
-def intent(core: Core, intent_id: bytes) -> IntentDetails:
+def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
     """One intent with its standing, votes, causes, needs and record.
 
     Raises:
@@ -401,7 +401,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
     return shown
 
 
-def _known(core: Core, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
+def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
     pursuit = core.requester.pursuit(record.id)
     if pursuit is None:
@@ -431,7 +431,7 @@ def _known(core: Core, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, P
     }
 
 
-def _say_unwanted(core: Core, shown: IntentDetails) -> None:
+def _say_unwanted(core: CoalitionCore, shown: IntentDetails) -> None:
     """Say for each valid approval that does not help whose approval is wanted instead."""
     wanted = classes_wanted(shown["needs"]) if shown["open"] else frozenset[str]()
     for row in shown["approvals"]:
@@ -440,7 +440,7 @@ def _say_unwanted(core: Core, shown: IntentDetails) -> None:
             row["why"] = f"wanted is somebody who holds {listed}, and not {', '.join(row['classes'])}"
 
 
-def decisions(core: Core, most: int = LISTED_MAX) -> list[DecisionSummary]:
+def decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
     """The newest permits and refusals that this node holds."""
     found = newest_stored(core, ("permit", "refusal"), most)
     return [decision_row(core, held) for f in found if is_decision(held := core.holdings.get(f.id))]
@@ -456,7 +456,7 @@ def outcome_of(
     return "restrict" if less or any(claim.mode == "restrict" for claim in decision.claims) else "execute"
 
 
-def decision_row(core: Core, record: Decision) -> DecisionSummary:
+def decision_row(core: CoalitionCore, record: Decision) -> DecisionSummary:
     body = record.body
     asked = core.holdings.get(body.intent, Intent)
     return {
@@ -475,7 +475,7 @@ def decision_row(core: Core, record: Decision) -> DecisionSummary:
     }
 
 
-def decision(core: Core, decision_id: bytes) -> DecisionDetails:
+def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
     """One permit or refusal with every vote that carries it. The id of an intent finds its newest decision.
 
     Raises:
@@ -516,7 +516,7 @@ def decision(core: Core, decision_id: bytes) -> DecisionDetails:
     }
 
 
-def _vote(core: Core, record: VerifiedRecord[Vote]) -> CastVote:
+def _vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVote:
     body = record.body
     return {
         "vote": record.id.hex(),
@@ -541,7 +541,7 @@ def _vote(core: Core, record: VerifiedRecord[Vote]) -> CastVote:
 # Records
 
 
-def record(core: Core, record_id: bytes) -> RecordDetails:
+def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
     """Any record that this node holds, decoded.
 
     Raises:
@@ -570,7 +570,7 @@ def record(core: Core, record_id: bytes) -> RecordDetails:
     }
 
 
-def _held(core: Core, record_id: bytes, what: str, form: type[B]) -> VerifiedRecord[B]:
+def _held(core: CoalitionCore, record_id: bytes, what: str, form: type[B]) -> VerifiedRecord[B]:
     found = core.holdings.get(record_id)
     if not is_a(found, form):
         raise not_found(

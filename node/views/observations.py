@@ -13,7 +13,7 @@ from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.observed import EVERYTHING
 from comity.node.client.problems import Refused
 from comity.node.coalition.left_open import classes_end, names_classed, unclassed_columns
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import named_here
 from comity.node.facts.observations import (
@@ -51,7 +51,7 @@ _SAME_STEP: Final = "the same step reads it"
 _PASSES: Final = frozenset({"execute", "restrict"})
 
 
-def report(core: Core, pattern: str = "", since: int = 0) -> ObservationReport:
+def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> ObservationReport:
     """How the steps of assets under observation would have been decided, by asset and reason.
 
     Args:
@@ -89,7 +89,7 @@ def report(core: Core, pattern: str = "", since: int = 0) -> ObservationReport:
     }
 
 
-def _left_open(core: Core, assets: Iterable[str], newest: Newest) -> Iterator[LeftOpen]:
+def _left_open(core: CoalitionCore, assets: Iterable[str], newest: Newest) -> Iterator[LeftOpen]:
     """The columns of these assets that no class reaches, and the assets at which classes end."""
     governance = core.holdings.governance()
     if governance is None:
@@ -104,7 +104,9 @@ def _left_open(core: Core, assets: Iterable[str], newest: Newest) -> Iterator[Le
         yield from unclassed_columns(classed, asset, seen.unclassed, contacts)
 
 
-def _contacts_without_class(core: Core, governance: Governance, asset: str, seen: Seen) -> dict[str, str]:
+def _contacts_without_class(
+    core: CoalitionCore, governance: Governance, asset: str, seen: Seen
+) -> dict[str, str]:
     """The columns whose values look personal, and that neither have a class nor are called plain."""
     if not seen.contacts:
         return {}
@@ -123,7 +125,7 @@ Newest: TypeAlias = Mapping[str, list[Seen]]
 """By asset that is not enforced: the reasons of its newest run."""
 
 
-def _newest(core: Core, rows: Iterable[Observation]) -> Newest:
+def _newest(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
     governance, observed = core.holdings.governance(), core.observed()
     found: dict[str, list[Seen]] = {}
     for row in rows:
@@ -152,7 +154,7 @@ class _Known:
     policy: str
 
 
-def _is_ungoverned(core: Core, asset: str, newest: Newest) -> bool:
+def _is_ungoverned(core: CoalitionCore, asset: str, newest: Newest) -> bool:
     """Whether no policy covers an asset, nor did one cover an input of its newest run."""
     governance = core.holdings.governance()
     is_named = governance is not None and governance.governs(asset)
@@ -172,7 +174,7 @@ def _order(row: Observation) -> tuple[str, int]:
     return row.asset, _ORDER.index(seen_in(row).outcome) if row.asset else 0
 
 
-def _entry(core: Core, row: Observation, known: _Known) -> ObservationEntry:
+def _entry(core: CoalitionCore, row: Observation, known: _Known) -> ObservationEntry:
     seen = seen_in(row)
     in_newest = seen in known.newest[row.asset]
     outdated = seen.policy != known.policy
@@ -206,7 +208,7 @@ def _gaps(row: Observation) -> Iterator[ObservationGap]:
         yield {"first": int(row.reason.removeprefix(GAP)), "last": row.updated}
 
 
-def _advice(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
     """The next thing to do about a reason, and the command for it if there is one."""
     if usual_realm(core) == LOCAL_REALM:
         # Its rules are files of the project. Without them it has everything under observation.
@@ -237,7 +239,7 @@ def _advice(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, st
     return page.how, next(iter(commands), "")
 
 
-def _to_enforce(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
     """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
     first, why = _first(core, asset, seen, newest)
     if first == asset and (lacking := _without_lineage(core, seen)):
@@ -256,7 +258,7 @@ def _to_enforce(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str
     return said, f"comity observe end {word(named_here(core, first))}"
 
 
-def _first(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _first(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
     """The first asset under observation on the way to this one, and why it comes first.
 
     It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
@@ -273,7 +275,7 @@ def _first(core: Core, asset: str, seen: Seen, newest: Newest) -> tuple[str, str
     return asset, why
 
 
-def _to_adopt(core: Core, asset: str, seen: Seen) -> tuple[str, str]:
+def _to_adopt(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
     if core.observed().covers(asset):
@@ -289,14 +291,14 @@ def _to_adopt(core: Core, asset: str, seen: Seen) -> tuple[str, str]:
     )
 
 
-def _without_lineage(core: Core, seen: Seen) -> str:
+def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
     """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
     realm = usual_realm(core)
     lacking = (name for name in seen.inputs if not standing_heads(core, name, realm=realm))
     return next(lacking, "")
 
 
-def _is_held(core: Core, name: str) -> bool:
+def _is_held(core: CoalitionCore, name: str) -> bool:
     """Whether somebody has a credential in force with an authority class."""
     now = core.clock.now()
     held = (r.body for r in core.holdings.every(Credential))

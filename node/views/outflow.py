@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Filed, filed_of
 from comity.node.views.uses import in_portions, may_have_run
 from comity.protocol.execution import Actuation, Intent, Observation, Start
@@ -42,7 +42,7 @@ class Outflow:
         self._signs = defaultdict[Exit, list[tuple[int, int, str]]](list)
         """The records that may show an exit, each with its time, its place, and the output that has to begin."""
 
-    def since(self, core: Core, since: int) -> Generator[None, None, dict[Exit, int]]:
+    def since(self, core: CoalitionCore, since: int) -> Generator[None, None, dict[Exit, int]]:
         """The last time of each exit from a time on. Yields between two portions of the records."""
         # A step can begin days after its request.
         asked_since = since - ASK_AGE_S_MAX
@@ -65,7 +65,7 @@ class Outflow:
                     break
         return last
 
-    def _note(self, core: Core, row: Filed, assets: dict[bytes, str]) -> Iterator[None]:
+    def _note(self, core: CoalitionCore, row: Filed, assets: dict[bytes, str]) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
         is_own, found = row.member == core.identity.member, set[tuple[Exit, str]]()
         if row.kind == "observation":
@@ -104,13 +104,13 @@ def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:
             yield Exit(group.asset, "effect", ""), group.asset
 
 
-def _own_asset(core: Core, version: bytes) -> str:
+def _own_asset(core: CoalitionCore, version: bytes) -> str:
     """The asset of a version; empty unless this organization has made it."""
     own = (each for each in core.store.get([version]) if each.header.member == core.identity.member)
     return next((made.asset for each in own if (made := filed_of(each, 0).read(Actuation))), "")
 
 
-def _happened(core: Core, row: Filed, output: str) -> int:
+def _happened(core: CoalitionCore, row: Filed, output: str) -> int:
     """The time of a copy, of the start of an own output, or of a partner's request that may have run; else 0."""
     if not output:
         return row.at if row.kind == "observation" or may_have_run(core, row) else 0

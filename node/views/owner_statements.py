@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.node.client.plain_values import plain
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
 from comity.protocol.execution import Transition
 from comity.protocol.governance import OwnerPolicy
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from comity.node.client.governance_answers import OwnerPolicyEntry, TransitionEntry, TransitionTerms
 
 
-def transitions(core: Core) -> list[TransitionEntry]:
+def transitions(core: CoalitionCore) -> list[TransitionEntry]:
     """The transitions that this node holds, this organization's first, each with its state."""
     rows: list[TransitionEntry] = []
     now = core.clock.now()
@@ -31,7 +31,7 @@ def transitions(core: Core) -> list[TransitionEntry]:
     )
 
 
-def owner_policies(core: Core) -> list[OwnerPolicyEntry]:
+def owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
     """The newest owner policy of each member, this organization's first."""
     known = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}

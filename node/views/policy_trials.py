@@ -32,7 +32,7 @@ from comity.node.client.governance_forms import (
     UnjudgedDecision,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.facts.assets import governance_in
 from comity.node.facts.causes_shown import causes_shown
@@ -65,7 +65,7 @@ PARTITIONS_SEEN: Final = 16
 enough to name the asset."""
 
 
-def drafted(core: Core, draft: DraftForm) -> Governance:
+def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
     """The governance in force with the policies of a draft.
 
     Raises:
@@ -99,7 +99,7 @@ def _body(text: str, form: type[F]) -> tuple[bytes, F]:
         ) from exc
 
 
-def core_under(core: Core, draft: DraftForm) -> Core:
+def core_under(core: CoalitionCore, draft: DraftForm) -> CoalitionCore:
     """The core as if a draft were in force. Use it for dry runs only.
 
     Raises:
@@ -113,7 +113,7 @@ def core_under(core: Core, draft: DraftForm) -> Core:
 # Past decisions
 
 
-def try_decisions(core: Core, form: DecisionTrialForm) -> DecisionTrialAnswer:
+def try_decisions(core: CoalitionCore, form: DecisionTrialForm) -> DecisionTrialAnswer:
     """Judge a page of past decisions again, and name those that would have been others under a draft.
 
     Each is judged on the records that its votes rested on, under the epoch of its time.
@@ -136,7 +136,7 @@ def try_decisions(core: Core, form: DecisionTrialForm) -> DecisionTrialAnswer:
     return DecisionTrialAnswer(len(found) - len(unjudged), others, unjudged, following, outdated)
 
 
-def _page(core: Core, form: DecisionTrialForm) -> tuple[list[SignedRecord], str]:
+def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedRecord], str]:
     """The newest decisions before a place, permits first, and the place of the next page."""
     kind, before = _KINDS[0], None
     if form.before:
@@ -155,7 +155,9 @@ def _page(core: Core, form: DecisionTrialForm) -> tuple[list[SignedRecord], str]
     return kept, _KINDS[1] if kind == _KINDS[0] else ""
 
 
-def _tried(core: Core, record: SignedRecord, supposed: Core) -> list[OtherDecision] | UnjudgedDecision:
+def _tried(
+    core: CoalitionCore, record: SignedRecord, supposed: CoalitionCore
+) -> list[OtherDecision] | UnjudgedDecision:
     """The outputs of a decision that would have been decided otherwise, or why it cannot be judged.
 
     Args:
@@ -222,7 +224,7 @@ def _asked_under(case: Case, governance: Governance) -> Case:
     return replace(case, governance=governance, intent=replace(case.intent, body=body))
 
 
-def _vote(core: Core, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
+def _vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
     """This organization's own vote among those that carry a decision, or else the first that is held."""
     first: VerifiedRecord[Vote] | None = None
     for vote_id in votes:
@@ -254,7 +256,7 @@ def _decides(outcome: Outcome, group: ItemClass) -> tuple[object, ...]:
     return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
-def _terms(core: Core, one: Outcome, other: Outcome) -> list[TermForm]:
+def _terms(core: CoalitionCore, one: Outcome, other: Outcome) -> list[TermForm]:
     """The causes and obligations of one outcome that another one lacks, in the words of a core's policies."""
     return [
         *causes_shown(core, [cause for cause in one.causes if cause not in other.causes]),
@@ -262,7 +264,7 @@ def _terms(core: Core, one: Outcome, other: Outcome) -> list[TermForm]:
     ]
 
 
-def outdated_assets(core: Core, governance: Governance) -> list[OutdatedAsset]:
+def outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
     """The assets that a governance no longer allows as they are.
 
     If an asset has many partitions, evenly spaced ones are examined.
@@ -283,7 +285,7 @@ def outdated_assets(core: Core, governance: Governance) -> list[OutdatedAsset]:
     return found
 
 
-def _outdated(core: Core, governance: Governance, head: Head) -> OutdatedAsset | None:
+def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> OutdatedAsset | None:
     stands = standing(core.holdings, head)
     made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
     if made is None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.views import request_words as words
 from comity.protocol.execution import Intent
 from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, Question, asset_of, offer_named
 from comity.protocol.verified import VerifiedRecord
 
 
-def question_facts(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
+def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
     """The lines for each label; empty unless the intent makes an answer or pooled figures."""
     code = intent.body.code
     core = core.coalitions.holder(code.digest, core)

@@ -19,7 +19,7 @@ from comity.node.clearance.request import Remedy
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import copy_codes
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
 from comity.node.facts.results import approvals_of, is_copied, merged, own_slots, sharing
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from comity.node.client.reason_answers import BridgeRefusal
 
 
-def releases(core: Core) -> list[ReleaseEntry]:
+def releases(core: CoalitionCore) -> list[ReleaseEntry]:
     """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
     domains = (domain for member in core.holdings.epoch.members.values() for domain in member.namespaces)
     newest = _newest_versions(core, domains)
@@ -47,7 +47,7 @@ def releases(core: Core) -> list[ReleaseEntry]:
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def waiting_results(core: Core, enough: int) -> list[Result]:
+def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
     """The results that wait until a person of this organization approves them, the newest of a slot first.
 
     Args:
@@ -63,7 +63,7 @@ def waiting_results(core: Core, enough: int) -> list[Result]:
     return found
 
 
-def copies_waiting(core: Core) -> list[WaitingSummary]:
+def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
     if governance is None or own is None or not any(each.policy.releases for each in governance.bundles):
@@ -103,7 +103,7 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
     return list(rows.values())
 
 
-def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
+def copies_lacking(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
     asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
     if made.member != core.identity.member or asked is None:
@@ -142,7 +142,7 @@ def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRe
     ]
 
 
-def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, VerifiedRecord[Actuation]]:
+def _newest_versions(core: CoalitionCore, domains: Iterable[str]) -> dict[str, VerifiedRecord[Actuation]]:
     """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
     found: dict[str, VerifiedRecord[Actuation]] = {}
     realm = usual_realm(core)
@@ -155,7 +155,7 @@ def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, VerifiedRe
     return found
 
 
-def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
+def _approved(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
     names = {subject_of(asset): asset for asset in newest}
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
@@ -178,7 +178,7 @@ def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Itera
         }
 
 
-def _results(core: Core) -> Iterator[ReleaseEntry]:
+def _results(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
     for result in all_results(core):
         if result.state == "copied":
@@ -214,7 +214,7 @@ def _classes(made: VerifiedRecord[Actuation]) -> list[str]:
     return list(made.header.governance.data_classes) if made.header.governance is not None else []
 
 
-def _waiting(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
+def _waiting(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
     for asset, member, lacks in _lacking(core, newest):
         yield {
             "asset": asset,
@@ -228,7 +228,9 @@ def _waiting(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterat
         }
 
 
-def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[tuple[str, str, Lacking]]:
+def _lacking(
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+) -> Iterator[tuple[str, str, Lacking]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member
     for asset, made in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():

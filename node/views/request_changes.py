@@ -7,7 +7,7 @@ from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.node.client.code_forms import AssetCode
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.code import changes_between, code_of_intent
 from comity.node.facts.entitlements import approvals_of, author_of, why_not_counted
 from comity.node.facts.standings import governance_at
@@ -22,7 +22,7 @@ EARLIER_MAX: Final = 100
 """Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""
 
 
-def code_lines(core: Core, intent: VerifiedRecord[Intent]) -> list[str]:
+def code_lines(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
     """The authors and reviews of each output's code."""
     return words.by_asset([(each["asset"], _of_code(each)) for each in code_of_intent(core, intent)])
 
@@ -46,7 +46,7 @@ def _day(seconds: int) -> str:
 
 
 def changes(
-    core: Core, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[Data]
+    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[Data]
 ) -> list[str]:
     """The lines that compare a request with the last approved one for its first output."""
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
@@ -64,7 +64,7 @@ def changes(
 
 
 def _compared(
-    core: Core,
+    core: CoalitionCore,
     governance: Governance,
     old: VerifiedRecord[Intent],
     approval: VerifiedRecord[Observation],
@@ -129,7 +129,7 @@ def _compares(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]
     return {what: dict.fromkeys(some) for what, some in found.items()}
 
 
-def _code_changed(core: Core, was: Intent, now: Intent) -> list[str]:
+def _code_changed(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
     """The files that differ. An intent without a source has only the digest of its whole project."""
     before = {group.asset: group.source for group in was.classes}
     pairs = {(before[each.asset], each.source): each.asset for each in now.classes if each.asset in before}

@@ -10,7 +10,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, read_version
 from comity.attestation.judgement.following import labels_of
 from comity.node.coalition.personal_names import looking_personal
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by
 from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.views import request_words as words
@@ -78,7 +78,9 @@ def data_written(
     return replace(data, columns=tuple(each for each in columns if each[1] not in gone))
 
 
-def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Sequence[Data]) -> list[str]:
+def columns_withheld(
+    permits: Iterable[tuple[CoalitionCore, PermittedClass]], read: Sequence[Data]
+) -> list[str]:
     """The columns that the permits of some coalitions withhold from one output.
 
     A permit for an output without declared columns has only keys. The data that are read give the names.
@@ -93,7 +95,7 @@ def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Seque
     return list(dict.fromkeys(withheld))
 
 
-def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:
+def data_read(core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:
     """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
     found = [
         _of_version(core, governance, core.holdings.get(i, Actuation)) for i in sorted(intent.body.inputs())
@@ -110,7 +112,7 @@ def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]
     return sorted(dict.fromkeys(found), key=lambda data: data.asset)
 
 
-def _of_version(core: Core, governance: Governance, made: VerifiedRecord[Actuation] | None) -> Data:
+def _of_version(core: CoalitionCore, governance: Governance, made: VerifiedRecord[Actuation] | None) -> Data:
     if made is None or made.header.governance is None:
         return Data("", (), (), (), is_known=False)
     names: Sequence[str] = made.body.content.columns

@@ -19,7 +19,7 @@ from comity.attestation.judgement.explain import both, supposing
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.policy.releases import releasable
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.standings import governance_of, is_open, newest_decision, own_vote
 from comity.node.messages.terms import obligation_form
@@ -46,7 +46,7 @@ _EXTRACTS: Final = "No table is changed. The agent's SQL runs on temporary extra
 _KINDS: Final = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}
 
 
-def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
+def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     """The facts of an intent; none if the intent or the governance is not held."""
     intent = core.holdings.get(intent_id, Intent)
     if intent is None:
@@ -101,7 +101,7 @@ def _extract_lines(intent: Intent) -> list[str]:
     return [_EXTRACTS] * all(source_of(group.asset) for group in intent.classes)
 
 
-def _requester(core: Core, intent: VerifiedRecord[Intent]) -> str:
+def _requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     chain = [link.body for link in chain_of(intent.body.credential, core.holdings)]
     kind = chain[0].subject_kind if chain and chain[0].subject == intent.body.requester else ""
     who = _KINDS.get(kind, "")
@@ -110,7 +110,7 @@ def _requester(core: Core, intent: VerifiedRecord[Intent]) -> str:
 
 
 def _outputs(
-    core: Core, governance: Governance, intent: VerifiedRecord[Intent]
+    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
 ) -> list[tuple[ItemClass, GovernanceState, PermittedClass | None]]:
     """Each output with its state, and with what its permit allows, or would allow once all needs are met."""
     groups, decision, vote = intent.body.classes, newest_decision(core, intent), own_vote(core, intent.id)
@@ -136,7 +136,7 @@ def _outputs(
     ]
 
 
-def _permits(core: Core, intent_id: bytes) -> dict[str, PermittedClass | None]:
+def _permits(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedClass | None]:
     """By output: what another coalition of the writer's node permits, or would permit."""
     intent, governance = core.holdings.get(intent_id, Intent), core.holdings.governance()
     outputs = _outputs(core, governance, intent) if intent is not None and governance is not None else ()
@@ -150,7 +150,7 @@ def _classed(governance: Governance, asset: str, state: GovernanceState) -> Gove
 
 
 @lru_cache(maxsize=FORESEEN_MAX)
-def _foreseen(core: Core, vote_id: bytes) -> tuple[ClassJudgement, ...]:
+def _foreseen(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]:
     """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
     vote = core.holdings.get(vote_id, Vote)
     case: Case | None = case_behind(core, vote) if vote is not None else None
@@ -180,7 +180,7 @@ def _limits(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_wa
 
 
 def _readers(
-    core: Core,
+    core: CoalitionCore,
     governance: Governance,
     intent: VerifiedRecord[Intent],
     group: ItemClass,

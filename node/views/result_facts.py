@@ -11,7 +11,7 @@ from comity.attestation.machines.releasing import COPY_DECLINED, answers
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copies import Result, results_in, results_of, why_no_look
 from comity.node.client.look_forms import ResultDetails
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.entitlements import author_of, credentials_for
@@ -31,7 +31,7 @@ from comity.protocol.execution import Intent
 from comity.protocol.pooling.records import is_answer
 
 
-def result_details(core: Core, name: str) -> ResultDetails:
+def result_details(core: CoalitionCore, name: str) -> ResultDetails:
     """The result with an id, or the newest version of an asset.
 
     Raises:
@@ -77,7 +77,7 @@ def result_details(core: Core, name: str) -> ResultDetails:
     }
 
 
-def _newer(core: Core, made: Made) -> Iterator[str]:
+def _newer(core: CoalitionCore, made: Made) -> Iterator[str]:
     slot = filed_as(made.body.asset, made.header.realm), made.body.partition
     results = (
         e for head in core.store.heads(*slot, coalition=core.coalition) for e in results_in(core, head)
@@ -87,7 +87,7 @@ def _newer(core: Core, made: Made) -> Iterator[str]:
         yield f"A newer version waits: version {newest}."
 
 
-def _guessable(core: Core, made: Made) -> Iterator[str]:
+def _guessable(core: CoalitionCore, made: Made) -> Iterator[str]:
     if made.body.content.salted:
         return
     yield "Its digest is not salted: every member can confirm a guess at its content, also if you decline."
@@ -95,14 +95,14 @@ def _guessable(core: Core, made: Made) -> Iterator[str]:
         yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
 
 
-def _everybody(core: Core, made: Made) -> str:
+def _everybody(core: CoalitionCore, made: Made) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
     members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
     others = words.row(sorted(members - {core.identity.member}))
     return f"other member (now {others or 'none'})"
 
 
-def _recipient(core: Core, result: Result) -> str:
+def _recipient(core: CoalitionCore, result: Result) -> str:
     who, lacks = (
         f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to,
         result.lacks,
@@ -118,7 +118,7 @@ def _recipient(core: Core, result: Result) -> str:
     }.get(result.state, f"{who} gets no copy: {result.reason}.")
 
 
-def _limits(core: Core, made: Made, read: Sequence[Data]) -> Iterator[str]:
+def _limits(core: CoalitionCore, made: Made, read: Sequence[Data]) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
     records = [(core, made), *core.coalitions.twins(core, made)]
     permits = [(e, found) for e, twin in records if (found := read_version(twin.body, e.holdings.get))]
@@ -142,7 +142,7 @@ def _limits(core: Core, made: Made, read: Sequence[Data]) -> Iterator[str]:
         )
 
 
-def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:
+def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any]:
     """A result for the page: also its signed record, the answers for each recipient, and a key's credentials for it."""
     said = result_details(core, name)
     made, governance = held_version(core, bytes.fromhex(said["version"])), governance_in(core)

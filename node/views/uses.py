@@ -19,7 +19,7 @@ from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import key_of
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.entitlements import credential_of
@@ -86,7 +86,7 @@ class _Named:
         return self.wanted is None or not self.wanted.isdisjoint(versions)
 
 
-def _named(core: Core, name: str) -> Generator[None, None, _Named]:
+def _named(core: CoalitionCore, name: str) -> Generator[None, None, _Named]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
@@ -115,14 +115,14 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
     return _Named(record.body.asset, record.body.partition, frozenset({target}))
 
 
-def _is_offered_file(core: Core, asset: str) -> bool:
+def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     """Whether the newest request for an asset was to read a file that is offered under its name."""
     newest = core.holdings.get_all(core.store.asking(core.coalition, asset=asset, limit=1), Intent)
     groups = (group for intent in newest for group in intent.body.classes)
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
 
-def _versions(core: Core, asset: str) -> Iterator[list[Filed]]:
+def _versions(core: CoalitionCore, asset: str) -> Iterator[list[Filed]]:
     return in_portions(partial(core.store.versions, core.coalition, asset))
 
 
@@ -130,7 +130,7 @@ def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed
     return in_pages(query, PORTION)
 
 
-def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]]:
+def _copies(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str, Observation]]:
     """The copies that partners got of a version, each with its time, the partner, and its first record.
 
     A restored node can record a copy again before a partner sends the first record back.
@@ -145,7 +145,7 @@ def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]
     return iter(first.values())
 
 
-def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
+def _approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
     named = approvals_named(copy)
     made = core.holdings.get(version, Actuation) if named else None
@@ -154,7 +154,7 @@ def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
     return sorted({getattr(credential_of(c, each), "subject", each.member) for c, each in said})
 
 
-def _looks(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
+def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
     """The looks of own people at the rows of a version, each with its time and the person."""
     for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = (
@@ -167,7 +167,7 @@ def _looks(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
 # Uses
 
 
-def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
+def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses | None]:
     """The uses of an asset, and the copies that partners got.
 
     Args:
@@ -213,7 +213,7 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
 class _Found:
     """The uses of an asset, and its copies, as its records are read."""
 
-    def __init__(self, core: Core, named: _Named, period: Period) -> None:
+    def __init__(self, core: CoalitionCore, named: _Named, period: Period) -> None:
         self._core = core
         self._named = named
         self._period = period
@@ -367,7 +367,7 @@ def _partner(member: str) -> str:
     return "every member" if member == EVERYBODY else member
 
 
-def may_have_run(core: Core, request: Filed) -> bool:
+def may_have_run(core: CoalitionCore, request: Filed) -> bool:
     """Whether a step without a result here may have read its inputs.
 
     An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
@@ -394,7 +394,7 @@ def may_have_run(core: Core, request: Filed) -> bool:
 # Assets that were made from it
 
 
-def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | None]:
+def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetsMade | None]:
     """The assets that were made from an asset, directly or through several steps, also by partners.
 
     Args:
@@ -438,7 +438,7 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
 
 
 def _add_all_old(
-    rows: dict[str, OutOfDate], versions: Iterable[tuple[Core, bytes]], period: Period
+    rows: dict[str, OutOfDate], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
     reported = (each for each in versions if each[0].holdings.adverse_about({each[1]}))
     for number, (core, version) in enumerate(reported, 1):
@@ -447,7 +447,7 @@ def _add_all_old(
             yield
 
 
-def _add_old(rows: dict[str, OutOfDate], core: Core, version: bytes, period: Period) -> None:
+def _add_old(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
     made = (
         core.holdings.get(version, Actuation)
@@ -490,7 +490,7 @@ class _Descendant:
         is_new: whether it was not found on another way before.
     """
 
-    holder: Core
+    holder: CoalitionCore
     row: Filed
     made: Actuation
     source: str
@@ -498,7 +498,7 @@ class _Descendant:
     is_new: bool
 
 
-def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
+def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
     """The versions that were made from others, in portions, the nearest first.
 
     Args:
@@ -508,7 +508,7 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
     steps, found, seen = 0, list[_Descendant](), set[object](known)
     while nearest:
         steps += 1
-        further: list[tuple[Core, bytes, str]] = []
+        further: list[tuple[CoalitionCore, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
             for row in chain.from_iterable(in_portions(partial(holder.store.made_from, used))):
                 made = row.read(Actuation)
@@ -529,7 +529,7 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
     yield found
 
 
-def _used_as(core: Core, version: bytes, asset: str) -> Iterator[tuple[Core, bytes, str]]:
+def _used_as(core: CoalitionCore, version: bytes, asset: str) -> Iterator[tuple[CoalitionCore, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
     made = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
@@ -569,7 +569,7 @@ def _beyond(rows: Iterable[MadeFrom]) -> Iterator[str]:
         )
 
 
-def _let_cross(core: Core) -> Iterator[str]:
+def _let_cross(core: CoalitionCore) -> Iterator[str]:
     """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
     own = (each.body for each in core.holdings.every(Transition) if each.member == core.identity.member)
     others = {each.to for each in own if each.type == "cross"} - {each.coalition for each in core.coalitions}
@@ -583,7 +583,7 @@ def _let_cross(core: Core) -> Iterator[str]:
 # Uses that have no record
 
 
-def _readers(core: Core, asset: str, period: Period) -> list[str]:
+def _readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
     """The assets that steps under observation made from an asset."""
     rows = ((row, seen_in(row)) for row in core.store.observations() if row.asset)
     return sorted(
@@ -597,7 +597,7 @@ def _readers(core: Core, asset: str, period: Period) -> list[str]:
     )
 
 
-def _unrecorded(core: Core, asset: str, period: Period) -> Iterator[str]:
+def _unrecorded(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
     name, observed, governance = named_here(core, asset), core.observed(), core.holdings.governance()
     readers = [named_here(core, each) for each in _readers(core, asset, period)]

@@ -9,7 +9,7 @@ from comity.attestation.judgement.reporting_rights import is_report
 from comity.attestation.machines.aftermath import taken_back
 from comity.attestation.machines.voter import adverse_to
 from comity.node.client.plain_values import plain
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.versions import held_version, report_counts, revoked_by
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ SAID_MAX: Final = 200
 """The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
 
 
-def said_of(core: Core, target: bytes) -> VersionReports:
+def said_of(core: CoalitionCore, target: bytes) -> VersionReports:
     """The reports for and against a version that this node holds, and whether each counts."""
     made = held_version(core, target)
     against, _ = adverse_to({made.id}, core.holdings)

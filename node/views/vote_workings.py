@@ -27,7 +27,7 @@ from comity.attestation.machines.gathering import authorities
 from comity.attestation.machines.voter import vote_body
 from comity.node.client.plain_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.code import statement_row
 from comity.node.facts.standings import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
@@ -83,7 +83,7 @@ class Round:
     lost: tuple[bytes, ...] = ()
 
 
-def round_of(core: Core, named: bytes) -> Round:
+def round_of(core: CoalitionCore, named: bytes) -> Round:
     """The votes of a decision, or of an intent's newest decision or ask; or one vote.
 
     Raises:
@@ -122,7 +122,7 @@ def _grouped(votes: Iterable[VoteRecord]) -> tuple[tuple[bytes, ...], ...]:
     return tuple(tuple(group) for group in groups.values())
 
 
-def missing_for(core: Core, named: bytes) -> tuple[bytes, ...]:
+def missing_for(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
     """The records to fetch before the working can be shown. Records that were erased here are not fetched again."""
     if core.holdings.get(named) is None:
         wanted: set[bytes] = {named}
@@ -138,7 +138,7 @@ def missing_for(core: Core, named: bytes) -> tuple[bytes, ...]:
     return tuple(sorted(i for i in wanted if not core.store.holds([i])))[:MISSING_NAMED_MAX]
 
 
-def missing_behind(core: Core, vote: VoteRecord) -> tuple[bytes, ...]:
+def missing_behind(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
     """The ids of missing records that a vote rests on."""
     ask = core.holdings.get(vote.body.ask, Ask)
     if ask is None:
@@ -152,7 +152,7 @@ def missing_behind(core: Core, vote: VoteRecord) -> tuple[bytes, ...]:
 # One working
 
 
-def working_of(core: Core, votes: tuple[bytes, ...]) -> VoteWorking:
+def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
     """The working of votes that rest on the same records: judged again, and compared with each vote.
 
     Args:
@@ -189,7 +189,7 @@ def _problem(code: str, detail: str) -> WorkingProblem:
     return {"code": code, "message": detail}
 
 
-def _gone(core: Core, record_id: bytes) -> MissingRecord:
+def _gone(core: CoalitionCore, record_id: bytes) -> MissingRecord:
     return {"record": record_id.hex(), "why": "erased" if core.store.holds([record_id]) else "not_held"}
 
 
@@ -205,7 +205,7 @@ def _voted(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteComparison:
     }
 
 
-def case_behind(core: Core, vote: VoteRecord) -> Case | None:
+def case_behind(core: CoalitionCore, vote: VoteRecord) -> Case | None:
     """The case that a vote judged, under the epoch of that time."""
     epoch = core.holdings.epochs.get(vote.body.epoch)
     governance = core.holdings.governance_at(epoch) if epoch is not None else None
@@ -222,7 +222,7 @@ def case_behind(core: Core, vote: VoteRecord) -> Case | None:
     return case_of(vote, held, governance)
 
 
-def _working(core: Core, case: Case, judged: Judgement) -> ComputedWorking:
+def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWorking:
     """Everything that a judgement rested on, and its results."""
     adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
     counted = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in adverse.struck}
@@ -368,7 +368,7 @@ def _found(finding: Finding) -> ReasonedTerm:
 
 
 def _class(
-    core: Core,
+    core: CoalitionCore,
     case: Case,
     counted: Mapping[bytes, AnyRecord],
     group: ItemClass,
@@ -423,7 +423,11 @@ def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
 
 
 def _policy(
-    core: Core, case: Case, counted: Mapping[bytes, AnyRecord], working: BundleWorking, group: ItemClass
+    core: CoalitionCore,
+    case: Case,
+    counted: Mapping[bytes, AnyRecord],
+    working: BundleWorking,
+    group: ItemClass,
 ) -> AppliedPolicy:
     """The outcome of one policy, with the rules that applied."""
     owners = (r for r in counted.values() if r.header.kind == "owner_policy")

@@ -12,7 +12,7 @@ from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copies import Result
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import answer
 from comity.node.facts.causes_shown import with_modes
 from comity.node.facts.code import ASSETS_TOLD_MAX, left_unreviewed, needs_told, review_helps
@@ -42,7 +42,7 @@ RESULTS_MAX: Final = 16
 """Waiting versions of one asset that are listed, of its last partitions. Many partitions then hide no request."""
 
 
-def waiting(core: Core) -> list[WaitingIntent]:
+def waiting(core: CoalitionCore) -> list[WaitingIntent]:
     """Everything that waits, with what would help. The oldest entry comes first.
 
     The list has this node's own intents, and those of partners that wait for an approval by this organization's
@@ -53,14 +53,14 @@ def waiting(core: Core) -> list[WaitingIntent]:
     return shortened(core, everything(core))
 
 
-def shortened(core: Core, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
+def shortened(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
     """The entries of `everything` that `waiting` lists."""
     rows = sorted(summaries, key=_age, reverse=True)
     listed = fair_share(rows, lambda row: str(row["member"]), LISTED_MAX)
     return told_apart(core, sorted(listed, key=_age))
 
 
-def everything(core: Core) -> list[WaitingSummary]:
+def everything(core: CoalitionCore) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
     rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_results(core)]
     rows += _left_out(core)
@@ -93,7 +93,7 @@ def everything(core: Core) -> list[WaitingSummary]:
     return rows
 
 
-def _left_out(core: Core) -> Iterator[WaitingSummary]:
+def _left_out(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The outputs that permits have left out for a review, in rows like those of waiting intents."""
     for asked in (each for each in core.asked_of_people.own() if not is_open(core, each)):
         is_recent = core.clock.now() < asked.body.expires
@@ -120,7 +120,7 @@ def _left_out(core: Core) -> Iterator[WaitingSummary]:
         yield cast("WaitingSummary", told)
 
 
-def _results(core: Core) -> Iterator[WaitingSummary]:
+def _results(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
     of_asset: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
     for result in sorted(
@@ -177,14 +177,14 @@ def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
     return row["at"], row["intent"], row["run"], row["step"]
 
 
-def _needed(core: Core, need: TermForm, asked: AnyRecord) -> WaitingNeed:
+def _needed(core: CoalitionCore, need: TermForm, asked: AnyRecord) -> WaitingNeed:
     about = core.holdings.about(asked.id) if need.code == "tier" else ()
     is_measured = any(isinstance(each.body, Attestation) for each in about)
     higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
     return {**plain_term(need), "deed": higher if is_measured else deed_for(need, asked.id.hex())}
 
 
-def told_apart(core: Core, rows: list[WaitingSummary]) -> list[WaitingIntent]:
+def told_apart(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
     """The rows, each with the input versions that only some rows for the same partitions read."""
     reads: dict[str, frozenset[bytes]] = {}
     same: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
@@ -209,7 +209,7 @@ def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
     return frozenset((group.asset, item.partition) for group in intent.classes for item in group.items)
 
 
-def _version(core: Core, actuation: bytes) -> NamedVersion:
+def _version(core: CoalitionCore, actuation: bytes) -> NamedVersion:
     """A version in short. It has no name if this node does not hold the actuation."""
     made = core.holdings.get(actuation, Actuation)
     body = made.body if made is not None else None
@@ -221,7 +221,7 @@ def _version(core: Core, actuation: bytes) -> NamedVersion:
     }
 
 
-def approvals_wanted(core: Core) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
+def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
     """Partners' intents that wait for an approval or a review by this organization's people, with those needs.
 
     These are intents that this organization's own vote deferred. The list leaves out:
@@ -254,7 +254,9 @@ def approvals_wanted(core: Core) -> list[tuple[VerifiedRecord[Intent], list[Any]
     return wanted
 
 
-def _is_for_people(core: Core, intent: VerifiedRecord[Intent], need: Need, given: frozenset[str]) -> bool:
+def _is_for_people(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, given: frozenset[str]
+) -> bool:
     """Whether this organization's people can meet a need, by an approval or by a review of the code."""
     name, own = str(need.parameters.get("class")), core.identity.member
     if need.code != CODE_REVIEW:
@@ -269,7 +271,7 @@ def _is_for_people(core: Core, intent: VerifiedRecord[Intent], need: Need, given
     return any(review_helps(core, intent, each.id) for each in held)
 
 
-def _may_issue(core: Core, authority_class: str) -> bool:
+def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
     governance = core.holdings.governance()
     return any(
         (not entry.issuers or core.identity.member in entry.issuers)
@@ -278,7 +280,7 @@ def _may_issue(core: Core, authority_class: str) -> bool:
     )
 
 
-def classes_approved(core: Core, intent: VerifiedRecord[Intent]) -> frozenset[str]:
+def classes_approved(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
     """The authority classes, with wider ones, for which this organization's people approved an intent."""
     given = {
         each
@@ -289,12 +291,12 @@ def classes_approved(core: Core, intent: VerifiedRecord[Intent]) -> frozenset[st
     return classes_held(core, given)
 
 
-def unasked(core: Core, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
+def unasked(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
     """The steps of held runs that have no intent, with what they lack, in rows like those of waiting intents."""
     return [_unasked(core, held, step) for held in runs for step in held.steps if not step.intent]
 
 
-def _unasked(core: Core, held: HeldRun, step: HeldStep) -> WaitingSummary:
+def _unasked(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSummary:
     return {
         "intent": "",
         "member": core.identity.member,

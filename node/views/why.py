@@ -32,7 +32,7 @@ from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm, TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
@@ -120,7 +120,7 @@ class Asked:
         return self.kind == "asset" and not self.intents and self.head is None and self.made is None
 
 
-def why(core: Core, name: str, column: str = "") -> Reasons:
+def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
     """Why a run, an asset, an intent or its result is as it is.
 
     Args:
@@ -172,7 +172,7 @@ def why(core: Core, name: str, column: str = "") -> Reasons:
     }
 
 
-def _is_stored(core: Core, asked: Asked) -> bool | None:
+def _is_stored(core: CoalitionCore, asked: Asked) -> bool | None:
     """Whether the record of the newest version names the column; None if it names no columns."""
     made = (
         core.holdings.get(asked.head.actuation, Actuation)
@@ -183,7 +183,7 @@ def _is_stored(core: Core, asked: Asked) -> bool | None:
     return column_key(column_spelled(asked.column)) in keys if keys else None
 
 
-def _is_of_others(core: Core, asked: Asked) -> bool:
+def _is_of_others(core: CoalitionCore, asked: Asked) -> bool:
     """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
     if not core.coalitions.are_several or asked.intents or asked.head is not None:
         return False
@@ -194,7 +194,7 @@ def _is_of_others(core: Core, asked: Asked) -> bool:
     )
 
 
-def _is_published_since(core: Core, refusal: BridgeRefusal) -> bool:
+def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
     """Whether a step was refused for unpublished rules, and the organization's policies have changed since."""
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
@@ -206,7 +206,7 @@ def _is_published_since(core: Core, refusal: BridgeRefusal) -> bool:
     return False
 
 
-def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
+def _refused(core: CoalitionCore, asked: Asked) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
         newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
@@ -228,13 +228,13 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
     return _refusals_of(core, lambda form: form.run in runs)
 
 
-def _wrong(core: Core, head: Head | None) -> WrongVersionDetails | None:
+def _wrong(core: CoalitionCore, head: Head | None) -> WrongVersionDetails | None:
     """Why the version that was made last is wrong; None if it is not."""
     made = core.holdings.get(head.actuation, Actuation) if head is not None else None
     return wrong_version(core, made) if made is not None else None
 
 
-def _marks(core: Core, made: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
+def _marks(core: CoalitionCore, made: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
     if made is None or made.header.outcome != "promoted":
         return []
@@ -258,7 +258,7 @@ def _marks(core: Core, made: VerifiedRecord[Actuation] | None) -> list[Authority
 # What is meant
 
 
-def _verified(core: Core, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
+def _verified(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
     found = {record.id: record for record in core.holdings.get_all(ids, Intent)}
     needed = {intent: _needed(core, record) & found.keys() for intent, record in found.items()}
@@ -270,18 +270,18 @@ def _verified(core: Core, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent],
     return tuple(reversed(order))
 
 
-def _needed(core: Core, intent: VerifiedRecord[Intent]) -> set[bytes]:
+def _needed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
     """The intents whose results an intent reads."""
     return {made.body.intent for made in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
-def _by_name(core: Core, name: str) -> Asked | None:
+def _by_name(core: CoalitionCore, name: str) -> Asked | None:
     """A run, an asset, or a column of an asset."""
     asked = _by_run(core, name) or _by_asset(core, name)
     return (_by_column(core, name) if asked is None or asked.is_unmade else None) or asked
 
 
-def _by_id(core: Core, name: str) -> Asked | None:
+def _by_id(core: CoalitionCore, name: str) -> Asked | None:
     """The record whose id begins with the text, if there is an intent behind it."""
     found = named_by_id(core, name)
     if found is None:
@@ -302,7 +302,7 @@ def _by_id(core: Core, name: str) -> Asked | None:
     return Asked(kind, record_id, (intent,))
 
 
-def _intent_of(core: Core, record: AnyRecord | None) -> AnyRecord | None:
+def _intent_of(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
     """The intent that a record is about: its body names the intent, or its first subject does, as in an approval."""
     if record is None:
         return None
@@ -311,7 +311,7 @@ def _intent_of(core: Core, record: AnyRecord | None) -> AnyRecord | None:
     return next((core.holdings.get(each) for each in candidates if core.store.holds([each])), None)
 
 
-def _by_run(core: Core, name: str) -> Asked | None:
+def _by_run(core: CoalitionCore, name: str) -> Asked | None:
     """The intents of a run. Each intent names its run (`RunReference`).
 
     If the run asked for the same work as another run, the intents are those of the other run.
@@ -335,7 +335,7 @@ def _by_run(core: Core, name: str) -> Asked | None:
     return _by_run(core, runs[0]) if runs else None
 
 
-def _by_column(core: Core, name: str) -> Asked | None:
+def _by_column(core: CoalitionCore, name: str) -> Asked | None:
     """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
     asset, _, column = name.partition("@")[0].rpartition(".")
     # The domain of a member has dots, too.
@@ -349,7 +349,7 @@ def _by_column(core: Core, name: str) -> Asked | None:
     return replace(found, column=column) if has_own_entry or not found.is_unmade else None
 
 
-def _by_asset(core: Core, name: str, column: str = "") -> Asked | None:
+def _by_asset(core: CoalitionCore, name: str, column: str = "") -> Asked | None:
     """An asset, with the newest intents that would make it, and the intent of its newest version.
 
     Args:
@@ -384,7 +384,7 @@ def _is_run_id(text: str) -> bool:
     return False
 
 
-def _newest_asking(core: Core, asset: str, partition: str | None) -> set[bytes]:
+def _newest_asking(core: CoalitionCore, asset: str, partition: str | None) -> set[bytes]:
     """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
     limit = OF_ASSET_MAX if partition is None else -1
     candidates = chain.from_iterable(
@@ -409,12 +409,12 @@ def _makes(record: SignedRecord, asset: str, partition: str) -> bool:
     return any(group.asset == asset and group.index_of(partition) is not None for group in groups)
 
 
-def _is_governed(core: Core, asset: str) -> bool:
+def _is_governed(core: CoalitionCore, asset: str) -> bool:
     governance = core.holdings.governance()
     return governance is not None and governance.governs(asset)
 
 
-def _not_found(core: Core, name: str) -> Refused:
+def _not_found(core: CoalitionCore, name: str) -> Refused:
     """The refusal, with known runs and assets that have similar names."""
     if _is_run_id(name):
         hint = "if the run was refused before it could ask, it has no intent. Its log and its tags say why"
@@ -443,7 +443,7 @@ def _not_found(core: Core, name: str) -> Refused:
 # What is said of each intent
 
 
-def _decision_meant(core: Core, subject: Asked, intent: VerifiedRecord[Intent]) -> Decision | None:
+def _decision_meant(core: CoalitionCore, subject: Asked, intent: VerifiedRecord[Intent]) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
     named = [each.actuation for each in (subject.made, subject.head) if each is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
@@ -473,7 +473,7 @@ def _classes_withheld(subject: Asked, intent: Intent, permit: Permit) -> list[st
     return sorted({name for each in meant for name in each.classes_withholding(column)})
 
 
-def _governance_of(core: Core, permit: Permit) -> Governance | None:
+def _governance_of(core: CoalitionCore, permit: Permit) -> Governance | None:
     """The policies under which a permit was given; None if this node does not hold them."""
     epoch = core.holdings.epochs.get(permit.epoch)
     if epoch is None:
@@ -482,7 +482,9 @@ def _governance_of(core: Core, permit: Permit) -> Governance | None:
     return core.holdings.governance() if is_current else core.holdings.governance_at(epoch)
 
 
-def _column_classes(core: Core, subject: Asked, intent: Intent, permit: Permit) -> list[ColumnOrigin]:
+def _column_classes(
+    core: CoalitionCore, subject: Asked, intent: Intent, permit: Permit
+) -> list[ColumnOrigin]:
     """The classes of the column that was named."""
     meant = _outputs_meant(subject, intent, permit)
     governance = _governance_of(core, permit) if meant else None
@@ -494,7 +496,7 @@ def _column_classes(core: Core, subject: Asked, intent: Intent, permit: Permit) 
     return column_origins(core, governance, intent, permit, meant[0], column)
 
 
-def _rule_obligations(core: Core, permit: Permit) -> list[Term]:
+def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[Term]:
     """The obligations of the rules that the votes name. An obligation in a permit does not name its rule."""
     claims = [claim for claim in permit.claims if claim.obligations]
     governance = _governance_of(core, permit) if claims else None
@@ -511,7 +513,7 @@ def _rule_obligations(core: Core, permit: Permit) -> list[Term]:
 
 
 def _written(
-    core: Core, subject: Asked, intent: Intent, permit: VerifiedRecord[Permit]
+    core: CoalitionCore, subject: Asked, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
     named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
@@ -546,7 +548,7 @@ def _written(
 
 
 def _told(
-    core: Core, subject: Asked, record: VerifiedRecord[Intent], code_before: str, codes: int
+    core: CoalitionCore, subject: Asked, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ReasonIntent:
     """One intent, with its decision and the work that followed."""
     decided = _decision_meant(core, subject, record)
@@ -582,7 +584,7 @@ def _told(
 
 
 def _statements(
-    core: Core, subject: Asked, intent: Intent, decided: Decision
+    core: CoalitionCore, subject: Asked, intent: Intent, decided: Decision
 ) -> dict[str, list[CodeStatement]]:
     """By asset: the authorships and reviews that the votes of a decision counted."""
     ask = core.holdings.get(decided.body.ask, Ask)
@@ -618,7 +620,7 @@ def _codes(asked: Asked) -> list[tuple[str, int]]:
     return [(before, len(set(digests))) for before, digests in reversed(found)]
 
 
-def _decision(core: Core, decided: Decision) -> ReasonDecision:
+def _decision(core: CoalitionCore, decided: Decision) -> ReasonDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
     epoch = core.holdings.epochs.get(decided.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
@@ -627,7 +629,7 @@ def _decision(core: Core, decided: Decision) -> ReasonDecision:
     return shown
 
 
-def _work(core: Core, permit: AnyRecord) -> list[WorkRecord]:
+def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     """The newest starts and actuations under a permit, the oldest first."""
     rows: list[WorkRecord] = []
     for record in core.holdings.about(permit.id):
@@ -655,14 +657,14 @@ def _work(core: Core, permit: AnyRecord) -> list[WorkRecord]:
     return rows[-WORK_MAX:]
 
 
-def _why_discarded(core: Core, made: AnyRecord) -> list[Term]:
+def _why_discarded(core: CoalitionCore, made: AnyRecord) -> list[Term]:
     """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
     if made.header.outcome != "staged":
         return []
     return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]
 
 
-def _is_about(core: Core, form: RefusalForm, asked: Asked) -> bool:
+def _is_about(core: CoalitionCore, form: RefusalForm, asked: Asked) -> bool:
     """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
     if asked.name not in form.assets:
         return False
@@ -678,7 +680,9 @@ def _as_first_told(answer: BridgeRefusal, told: Iterable[BridgeRefusal]) -> Brid
     return next((refusal for refusal in told if refusal["message"].endswith(f": {reasons}")), answer)
 
 
-def _refusals_of(core: Core, concerns: Callable[[RefusalForm], bool], since: int = 0) -> list[BridgeRefusal]:
+def _refusals_of(
+    core: CoalitionCore, concerns: Callable[[RefusalForm], bool], since: int = 0
+) -> list[BridgeRefusal]:
     """The newest refusals that concern a run or an asset, since the asset's newest version was made.
 
     The refusal of a copy follows the version, mostly within the same second.

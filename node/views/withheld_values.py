@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.protocol.spelling import column_as_written
 
@@ -17,7 +17,7 @@ PAGE_CHARS: Final = 4 * 1_048_576
 """Characters of all values of a page, without its last entry: an answer has at most 16 MB."""
 
 
-def withheld_page(core: Core, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
+def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
     """The entries after the first `skip`, the newest first.
 
     Args:

@@ -15,7 +15,7 @@ from comity.attestation.machines.aftermath import against, out_of_date, taken_ba
 from comity.node.clearance.clearing import why_not_read
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
 from comity.node.core.reach import OUT
@@ -59,7 +59,7 @@ class WrongVersion:
     newest: bool
 
 
-def own_wrong(core: Core) -> list[WrongVersion]:
+def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
     """The own versions that were taken back, then those that are marked or out of date, the newest first."""
     held, member = core.holdings, core.identity.member
     back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
@@ -85,7 +85,7 @@ def own_wrong(core: Core) -> list[WrongVersion]:
     return list(found.values())
 
 
-def _looked_at(core: Core, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
+def _looked_at(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
     if len(reports) > LOOKED_AT_MAX:
         assets = heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
@@ -94,7 +94,7 @@ def _looked_at(core: Core, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     return newest_of_each(reports, LOOKED_AT_MAX)
 
 
-def _is_newest(core: Core, record: VerifiedRecord[Actuation], version: bytes) -> bool:
+def _is_newest(core: CoalitionCore, record: VerifiedRecord[Actuation], version: bytes) -> bool:
     """Whether a version is the newest of its partition. `record` is a record with the body of the version.
 
     For results that are kept apart this also looks at production, because such work reads production's newer
@@ -109,7 +109,7 @@ def _is_newest(core: Core, record: VerifiedRecord[Actuation], version: bytes) ->
     return newest is not None and newest.actuation == version
 
 
-def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
+def wrong_version(core: CoalitionCore, made: AnyRecord) -> WrongVersionDetails | None:
     """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
     if not is_a(made, Actuation) or made.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
@@ -145,7 +145,7 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
     }
 
 
-def _in_its_place(core: Core, made: Made) -> StandingVersion | None:
+def _in_its_place(core: CoalitionCore, made: Made) -> StandingVersion | None:
     """The version that is used instead; None if there is none."""
     body = made.body
     for head in standing_heads(core, body.asset, body.partition, made.header.realm):
@@ -154,7 +154,7 @@ def _in_its_place(core: Core, made: Made) -> StandingVersion | None:
     return None
 
 
-def _is_barred(core: Core, version: bytes) -> bool:
+def _is_barred(core: CoalitionCore, version: bytes) -> bool:
     """Whether the version itself was found wrong, so that it cannot replace another."""
     if not core.holdings.adverse_about({version}):
         return False
@@ -162,7 +162,7 @@ def _is_barred(core: Core, version: bytes) -> bool:
     return any(cause.code != OUT for made in versions for cause in why_not_read(core, made))
 
 
-def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
+def _cause(core: CoalitionCore, made: Made, row: VersionReport) -> TermForm:
     """One report as a sentence."""
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
@@ -199,7 +199,7 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
     )
 
 
-def _input_named(core: Core, made: Made, beginning: str) -> str:
+def _input_named(core: CoalitionCore, made: Made, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
     named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
     source = core.holdings.get(named, Actuation)
@@ -232,7 +232,9 @@ def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> s
             return f"it may be used if the rules allow tainted data{instead}"
 
 
-def _deed(core: Core, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool) -> str:
+def _deed(
+    core: CoalitionCore, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool
+) -> str:
     if stands is not None and stands["generation"] > made.body.generation:
         return "A newer version replaces it. Nothing is left to do."
     if is_for_questions(made.body.asset):

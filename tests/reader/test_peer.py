@@ -21,7 +21,7 @@ from libp2p.network.stream.exceptions import StreamError
 from nacl.signing import SigningKey
 
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peers import peers_from
 from comity.node.core.service import Service
@@ -76,7 +76,9 @@ class Meeting:
         self.clock = TrioClock()
         identity = Identity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
         self.store = MemoryStore(b"incarnation of north")
-        self.core = Core(identity, self.store, self.clock, ENGINES, (self.world.genesis,), catches_up=True)
+        self.core = CoalitionCore(
+            identity, self.store, self.clock, ENGINES, (self.world.genesis,), catches_up=True
+        )
         self.core.admit((*self.world.common, *self.certificates, self.automation))
         self.core.store.put([self.world.genesis])
         self.core.drain()

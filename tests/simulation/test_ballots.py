@@ -23,7 +23,7 @@ from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.machines import succession as succession_module
 from comity.node.core import answering as answering_module
 from comity.node.core.choosing import Choosing
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol import envelope as envelope_module
 from comity.protocol import records as records_module
 from comity.protocol.encoding import decode
@@ -203,9 +203,11 @@ def planted_quick_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Statements that leave a node before they are on its disk."""
-    original = Core.publish
+    original = CoalitionCore.publish
     monkeypatch.setattr(
-        Core, "publish", lambda core, records, **named: original(core, records, **{**named, "durable": False})
+        CoalitionCore,
+        "publish",
+        lambda core, records, **named: original(core, records, **{**named, "durable": False}),
     )
 
 

@@ -12,7 +12,7 @@ import pytest
 from comity.attestation.machines import requester as requester_module
 from comity.attestation.machines import voter as voter_module
 from comity.attestation.machines.voter import StoreVote
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from crashing import Death, MortalStore
 from restarts import DEADLINE_S, Storm, Town
 
@@ -91,9 +91,9 @@ def planted_no_margin(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_vote_before_storing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A vote that is sent and never stored."""
-    original = Core._carry_out
+    original = CoalitionCore._carry_out
     monkeypatch.setattr(
-        Core,
+        CoalitionCore,
         "_carry_out",
         lambda core, effects: original(core, tuple(e for e in effects if not isinstance(e, StoreVote))),
     )

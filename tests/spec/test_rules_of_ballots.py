@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.machines.ballots import Choice, Said, may_commit, may_prepare
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.protocol.envelope import SignedRecord, decode_record
@@ -82,7 +82,7 @@ class Voice:
         self.store.take_for_copy(restored_at)
         identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]
-        self.core = Core(identity, self.store, self.clock, ENGINES, genesis, catches_up=True)
+        self.core = CoalitionCore(identity, self.store, self.clock, ENGINES, genesis, catches_up=True)
         self.core.admit(self.world.common)
         self.core.choosing.take(successor(self.world, START, signers=THREE, certificate="ballot"))
 

@@ -19,7 +19,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import authorities
@@ -146,9 +146,9 @@ class Standing:
         return 0.0
 
 
-def core_of(world: World, name: str) -> Core:
+def core_of(world: World, name: str) -> CoalitionCore:
     identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
-    core = Core(identity, MemoryStore(bytes(16)), Standing(), ENGINES, (world.genesis,))
+    core = CoalitionCore(identity, MemoryStore(bytes(16)), Standing(), ENGINES, (world.genesis,))
     core.admit(world.common)
     core.drain()
     return core

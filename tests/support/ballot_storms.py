@@ -20,7 +20,7 @@ from comity.attestation.authority.epochs import EpochState, faults_tolerated
 from comity.attestation.authority.signing import SigningKey, key_id
 from comity.attestation.machines.succession import BALLOT_S, Draft
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.protocol.envelope import SignedRecord
@@ -73,7 +73,7 @@ def roll_of(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tup
     return found
 
 
-def hand_over(draft: SignedRecord, core: Core) -> None:
+def hand_over(draft: SignedRecord, core: CoalitionCore) -> None:
     core.choosing.take(draft, offer=True)
 
 
@@ -151,7 +151,7 @@ class Ballots(Town):
 
     # Nodes
 
-    def core(self, name: str, started: int, behind: int = 0) -> Core:
+    def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         signer, *earlier = self._signers[name]
         # The node of a liar answers like any other, and says nothing in ballots: its lies are made here.
         author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
@@ -160,7 +160,7 @@ class Ballots(Town):
         identity = Identity(name, f"spiffe://{name}/node/n1", author, earlier=tuple(earlier))
         clock = Clock(self.time, started, self._clocks[name])
         epochs = sorted(self.stores[name].of_kind("epoch"), key=lambda record: record.header.number or 0)
-        core = Core(
+        core = CoalitionCore(
             identity, self.stores[name], clock, ENGINES, (self.world.genesis, *epochs), catches_up=True
         )
         for draft in self._at_home.get(name, ()):
@@ -173,7 +173,7 @@ class Ballots(Town):
         self._clocks[name] = self._behind[name] = -ahead
         if core is not None and isinstance(core.clock, Clock):
             core.clock.behind = -ahead
-            self.at(name, Core.tick)
+            self.at(name, CoalitionCore.tick)
 
     def back_up(self) -> None:
         for name in self.honest:
@@ -234,7 +234,9 @@ class Ballots(Town):
             self.count("joined")
             self.come_back(name)
             for state in chains[0][1:]:
-                self.at(name, partial(Core.adopt, record=state.verified.record, commits=state.commits))
+                self.at(
+                    name, partial(CoalitionCore.adopt, record=state.verified.record, commits=state.commits)
+                )
 
     # Messages
 
@@ -286,7 +288,7 @@ class Ballots(Town):
             self.send(name, source, answer)
 
     def read(self, name: str, source: str, payload: bytes) -> None:
-        def take(core: Core) -> bool:
+        def take(core: CoalitionCore) -> bool:
             page: PageFrame = core.open_page(payload)
             position = 0
             while position < len(page.records):
@@ -374,7 +376,7 @@ class Ballots(Town):
                 body = form(NO_SALT, previous, ballot, epoch, certificate)
                 lie = author.write(kind, body, int(self.time[0]), subject=(epoch,))
                 self.count_commit(lie)
-                hear = partial(Core.admit, records=[lie], source=name)
+                hear = partial(CoalitionCore.admit, records=[lie], source=name)
                 for other in self.honest:
                     if self._random.random() < 0.6:
                         self.send(name, other, partial(self.at, other, hear))

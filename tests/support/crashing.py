@@ -17,7 +17,7 @@ from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepA
 from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer, head_records
 from comity.node.core.batches import Brought
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
 from comity.node.intents.deciding import decisions
@@ -118,7 +118,7 @@ class Story:
     dies_at: int | None
     death: Death
     time: list[float] = field(default_factory=lambda: [float(START)])
-    cores: dict[str, Core] = field(default_factory=dict)
+    cores: dict[str, CoalitionCore] = field(default_factory=dict)
     stores: dict[str, MortalStore] = field(default_factory=dict)
     passed: int = 0
     died: bool = False
@@ -139,10 +139,10 @@ class Story:
             self.cores[name].drain()
         self.begun = True
 
-    def core(self, name: str, started: int, behind: int = 0) -> Core:
+    def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         member = self.world[name]
         identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
-        return Core(
+        return CoalitionCore(
             identity, self.stores[name], Clock(self.time, started, behind), ENGINES, (self.world.genesis,)
         )
 
@@ -155,7 +155,7 @@ class Story:
             self.died = True
             raise StoreError("no space is left") if self.death == "disk" else Killed
 
-    def at(self, name: str, call: Callable[[Core], T]) -> T | None:
+    def at(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
         """Call into a node and carry what it leaves; None where that killed it."""
         try:
             result = call(self.cores[name])

@@ -13,7 +13,7 @@ import trio
 
 from comity.gossip.transport import Peer
 from comity.node.clearance.clearing import may_roll_back_to
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.gossiping import Gossiping
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
@@ -72,7 +72,9 @@ class RunningNode:
         )
         self.store = MemoryStore(sha256(organization.name.encode())[:16])
         identity = Identity(organization.name, self.peer.name, organization.node)
-        self.core = Core(identity, self.store, clock, ENGINES, (organization.epoch,), catches_up=True)
+        self.core = CoalitionCore(
+            identity, self.store, clock, ENGINES, (organization.epoch,), catches_up=True
+        )
         self.core.may_roll_back_to = partial(may_roll_back_to, self.core)
         self.service = Service(self.core, Inline())
         self.transport = MemoryTransport(network, self.peer.transport_key, self.service.handle_request)
@@ -84,7 +86,7 @@ class RunningNode:
         again = RunningNode(self.organization, self.network, self._clock)
         again.store = self.store
         clock = TrioClock(self._clock.now(), self._clock.zero)
-        again.core = Core(
+        again.core = CoalitionCore(
             self.core.identity, self.store, clock, ENGINES, (self.organization.epoch,), catches_up=True
         )
         again.core.may_roll_back_to = partial(may_roll_back_to, again.core)
@@ -143,11 +145,11 @@ async def until(condition: Callable[[], Any], within_s: float = 120.0) -> None:
                 await trio.sleep_forever()
 
 
-def still(world: World, name: str, store: MemoryStore | None = None) -> Core:
+def still(world: World, name: str, store: MemoryStore | None = None) -> CoalitionCore:
     """A core of a member whose node does not run."""
     member = world[name]
     identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
-    core = Core(identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,))
+    core = CoalitionCore(identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,))
     core.admit(world.common)
     core.drain()
     return core

@@ -20,7 +20,7 @@ from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepF
 from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
 from comity.node.intents.deciding import decisions
@@ -109,7 +109,7 @@ class Town:
     storm: Storm = Storm()
     world: World = field(default_factory=World)
     time: list[float] = field(default_factory=lambda: [float(START)])
-    cores: dict[str, Core | None] = field(default_factory=dict)
+    cores: dict[str, CoalitionCore | None] = field(default_factory=dict)
     stores: dict[str, MortalStore] = field(default_factory=dict)
     onlooker: Onlooker = field(default_factory=Onlooker)
     made: set[tuple[str, str]] = field(default_factory=set)
@@ -179,10 +179,10 @@ class Town:
 
     # Nodes
 
-    def core(self, name: str, started: int, behind: int = 0) -> Core:
+    def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         clock = Clock(self.time, started, behind)
-        return Core(identity, self.stores[name], clock, ENGINES, (self.world.genesis,))
+        return CoalitionCore(identity, self.stores[name], clock, ENGINES, (self.world.genesis,))
 
     def boundary(self, name: str) -> None:
         """Something takes effect now, or just did."""
@@ -197,7 +197,7 @@ class Town:
         if self._random.random() < self.storm.death:
             raise Killed
 
-    def at(self, name: str, call: Callable[[Core], T]) -> T | None:
+    def at(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
         """Call into a node and carry what it leaves; None where it is down, or that ended it."""
         core = self.cores[name]
         if core is None:
@@ -283,7 +283,7 @@ class Town:
     def lives_on(self, name: str) -> bool:
         """Whether a node goes on at a message that it sends."""
 
-        def at_message(_: Core) -> bool:
+        def at_message(_: CoalitionCore) -> bool:
             self.boundary(name)
             return True
 

@@ -21,7 +21,7 @@ from comity.attestation.logs.origins import origin_of
 from comity.attestation.logs.tree import GrowingTree, consistency_proof
 from comity.attestation.logs.witness import AddCheckpoint, parse_request
 from comity.gossip.transport import Peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.own_log import OwnLog
 from comity.node.core.service import Service
@@ -65,7 +65,7 @@ def shown(author: Author, origin: str, leaves: Sequence[bytes], old: int = 0) ->
     return CosignFrame(AddCheckpoint(old, proof, note.encoded()).encoded(), hash_of(0, old))
 
 
-def add_records(core: Core, count: int, random: Random) -> None:
+def add_records(core: CoalitionCore, count: int, random: Random) -> None:
     if core.is_set_back:
         return
     body, author = Observation(salt=NO_SALT, claim="check"), core.identity.author
@@ -98,7 +98,7 @@ class Member:
         warned: when a witness showed this process a checkpoint that its store does not lead to.
     """
 
-    core: Core
+    core: CoalitionCore
     transport: Watched
 
     def __init__(self, coalition: Coalition, name: str) -> None:
@@ -135,7 +135,7 @@ class Member:
         bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
         store.node_keys, self.warned = frozenset(key_id(each.key) for each in bodies), None
         OwnLog(identity, store, clock).begin(bodies)
-        self.core = Core(identity, store, clock, ENGINES, (world.genesis,))
+        self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,))
         self.core.admit([*world.common, *self.certificates])
         self.service = Service(self.core, Inline())
         witnessing = Witnessing(self.service)

@@ -46,7 +46,7 @@ from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import Narrowed
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by, together
 from comity.node.facts import answers
 from comity.node.facts.assets import asset_id
@@ -74,11 +74,11 @@ from comity.protocol.execution import Intent
 from comity.protocol.outcome import Obligation
 from comity.protocol.ways import way_in
 
-Linked: TypeAlias = Sequence[tuple[Core, bytes]]
+Linked: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
-def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
+def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswer:
     """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
 
     Raises:
@@ -104,14 +104,14 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     return answer(*filed[0])
 
 
-def _require_member(core: Core) -> None:
+def _require_member(core: CoalitionCore) -> None:
     member, epoch = core.identity.member, core.holdings.epoch
     if member not in epoch.members:
         message = f"{member} has left the coalition: it is not a member of epoch {epoch.number}"
         raise Refused("member_left", message, 409, "comity coalition show")
 
 
-def _nothing_to_decide(core: Core, form: StepForm) -> StepAnswer:
+def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
     read = {} if form.outputs else {each: _governed_names(each, form) for each in core.coalitions.present()}
     first = next((each for each, names in read.items() if names), None)
@@ -126,7 +126,7 @@ def _nothing_to_decide(core: Core, form: StepForm) -> StepAnswer:
     )
 
 
-def _obligations_foreseen(core: Core, form: StepForm, defaults: Defaults) -> Iterator[Obligation]:
+def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Iterator[Obligation]:
     """The obligations that this organization's own votes on a step would have now."""
     for part in drafted(core, form, defaults):
         judged = judge(case_of(part.core, part.chosen.draft))
@@ -152,7 +152,7 @@ def withdraw_undecided(linked: Linked) -> None:
             filing.withdraw(coalition, i)
 
 
-def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
+def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
     """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
 
     Raises:
@@ -215,7 +215,7 @@ def deciders_of(linked: Linked, asset: str) -> Linked:
     Raises:
         Refused: `governance_missing`: a coalition of the step is not open, so it could not record the work.
     """
-    having: list[tuple[Core, bytes]] = []
+    having: list[tuple[CoalitionCore, bytes]] = []
     for coalition, own in linked:
         asked = coalition.holdings.get(own, Intent)
         if asked is None and len(linked) > 1:
@@ -236,7 +236,7 @@ def require_permitted(linked: Linked, place: Place) -> None:
         raise Refused("not_permitted", f"not every coalition that decides on {place[0]} has permitted it")
 
 
-def _governed_names(core: Core, form: StepForm) -> list[str]:
+def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
     governance, observed = core.holdings.governance(), core.observed()
     names = {asset_id(core, entry.asset) for entry in form.inputs}

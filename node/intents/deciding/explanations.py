@@ -38,7 +38,7 @@ from comity.node.client.forms import (
     WeightTerm,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.assets import asset_id
@@ -73,7 +73,7 @@ _WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
 
 def explain_step(
-    core: Core,
+    core: CoalitionCore,
     form: StepForm,
     defaults: Defaults,
     reachable: frozenset[str],
@@ -93,7 +93,7 @@ def explain_step(
         Refused: the step cannot become an intent.
     """
 
-    def explained(deciding: Core, share: StepForm) -> ExplainAnswer:
+    def explained(deciding: CoalitionCore, share: StepForm) -> ExplainAnswer:
         lacking = dict.fromkeys(not_made(deciding, share) if supposes_inputs else ())
         try:
             case, chosen = supposed_case(deciding, share, defaults_in(deciding, defaults), lacking, tier)
@@ -141,7 +141,7 @@ def perhaps_read(form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *more])
 
 
-def _as_read(core: Core, form: StepForm) -> StepForm:
+def _as_read(core: CoalitionCore, form: StepForm) -> StepForm:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
@@ -162,7 +162,7 @@ def _as_read(core: Core, form: StepForm) -> StepForm:
 
 
 def supposed_case(
-    core: Core,
+    core: CoalitionCore,
     form: StepForm,
     defaults: Defaults,
     supposed: Mapping[str, GovernanceState | None],
@@ -200,7 +200,7 @@ def supposed_case(
     return replace(case, granted=granted), chosen
 
 
-def not_made(core: Core, form: StepForm) -> dict[str, list[str]]:
+def not_made(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
     """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
     slots = [(entry.asset, entry.partition) for entry in form.inputs]
     realm = realm_foreseen(core, form.credential, form.ticket)
@@ -210,7 +210,7 @@ def not_made(core: Core, form: StepForm) -> dict[str, list[str]]:
     return found
 
 
-def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
+def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceState:
     """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
     governance = case.governance
     rules = [bundle.rule_for(asset) for bundle in governance.bundles]
@@ -227,7 +227,7 @@ def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
     )
 
 
-def _supposed_input(core: Core, asset: str, state: GovernanceState) -> Input:
+def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> Input:
     """An input as if it had been made under a permit. Its record is neither kept nor sent, and names no permit."""
     body = Actuation(
         salt=NO_SALT,
@@ -276,7 +276,9 @@ class Reach:
     outcome: StepOutcome | None = None
 
 
-def _answer(core: Core, case: Case, explanation: Explanation, reachable: frozenset[str]) -> ExplainAnswer:
+def _answer(
+    core: CoalitionCore, case: Case, explanation: Explanation, reachable: frozenset[str]
+) -> ExplainAnswer:
     judgement = explanation.judgement
     if isinstance(judgement, Fault):
         return ExplainAnswer(outcome="defer", causes=[TermForm(judgement.code, message=judgement.detail)])
@@ -333,7 +335,7 @@ def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput
     return claimed_outputs(case.intent.body, claims, case.governance)
 
 
-def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Reach:
+def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str]) -> Reach:
     epoch = core.holdings.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:
@@ -356,7 +358,7 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
     return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
-def _met(forms: Mapping[Core, StepForm], answers: Sequence[ExplainAnswer]) -> ExplainAnswer:
+def _met(forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswer]) -> ExplainAnswer:
     """The meet of the explanations of a step's shares."""
     if len(answers) <= 1:
         return answers[0] if answers else ExplainAnswer(outcome="ungoverned")

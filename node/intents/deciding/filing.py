@@ -22,7 +22,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.code_notes import keep_sources
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
@@ -39,7 +39,7 @@ ASKED_TOGETHER_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""
 
 
-def ask_if_lapsed(core: Core, intent: bytes, context: ContextForm | None) -> None:
+def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
     """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out.
 
     If the context has a device, the ask follows its evidence.
@@ -49,7 +49,7 @@ def ask_if_lapsed(core: Core, intent: bytes, context: ContextForm | None) -> Non
             core.ask_again(lapsed)
 
 
-def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> None:
+def _measured_again(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
     """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
     pursuit = core.requester.pursuit(intent)
     if pursuit is None or context is None or has_device(core, context):
@@ -62,7 +62,11 @@ def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> N
 
 
 def file_step(
-    core: Core, form: StepForm, chosen: Chosen, known: bytes | None, together_with: Sequence[bytes] = ()
+    core: CoalitionCore,
+    form: StepForm,
+    chosen: Chosen,
+    known: bytes | None,
+    together_with: Sequence[bytes] = (),
 ) -> bytes:
     """File the draft of a step, unless the step resumes an intent. Returns the id of its intent.
 
@@ -107,7 +111,7 @@ def file_step(
     return drafted.intent.id
 
 
-def _lacks_vouchers(core: Core, drafted: Draft) -> bool:
+def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
     """Whether a voucher can be collected that the node does not hold yet."""
     own = (
         standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if drafted.vouchable else ()
@@ -115,7 +119,7 @@ def _lacks_vouchers(core: Core, drafted: Draft) -> bool:
     return bool(drafted.vouchable.difference(*(each.record.body.statement.entries for each in own)))
 
 
-def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
+def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
     """The intent of the same step of the same run, or an open one with equal slots, code, configuration and inputs.
 
     A permitted intent is open until its slots are filled. After that, the next intent has other slots. While a run that
@@ -149,7 +153,9 @@ def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
     return open_one
 
 
-def _may_get_more(core: Core, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit] | None) -> bool:
+def _may_get_more(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit] | None
+) -> bool:
     """Whether a permit leaves out outputs whose code has statements. A review may arrive in several records.
 
     An intent with an approval is kept, because a new intent would need another.
@@ -161,7 +167,7 @@ def _may_get_more(core: Core, intent: VerifiedRecord[Intent], permit: VerifiedRe
     return any(core.holdings.about(source) for source in left if source)
 
 
-def _could_ask(core: Core, drafted: Draft, other: AnyRecord) -> bool:
+def _could_ask(core: CoalitionCore, drafted: Draft, other: AnyRecord) -> bool:
     """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
 
     Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
@@ -175,7 +181,7 @@ def _could_ask(core: Core, drafted: Draft, other: AnyRecord) -> bool:
     return isinstance(chain, Chain) and not isinstance(ticket_for(intent, chain, case.relied, t), Finding)
 
 
-def _begun_before(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
+def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
     """The intent under which the work that a step continues was begun last; None if that work is done.
 
     The intent has the same code, authority and purpose. If somebody executes another person's run again, that run gets
@@ -206,13 +212,13 @@ def _asked_by(intent: Any) -> tuple[object, ...]:
     return intent.run.step, intent.code.digest, sources, intent.credential, intent.purpose
 
 
-def _let_begin(core: Core, intent: bytes, run: str) -> None:
+def _let_begin(core: CoalitionCore, intent: bytes, run: str) -> None:
     """Remember that a run was answered with an intent that names another run."""
     if not may_begin(core, intent, run):
         core.store.save_run(RunRow(run[:RUN_CHARS], intent, updated=core.clock.now()))
 
 
-def may_begin(core: Core, intent: bytes, run: str) -> bool:
+def may_begin(core: CoalitionCore, intent: bytes, run: str) -> bool:
     """Whether a run may begin the work of an intent: the run that it names, or one that has asked for the same.
 
     Knowing the id of an intent is not enough to take its permit away from the run that waits for it.
@@ -228,7 +234,9 @@ def may_begin(core: Core, intent: bytes, run: str) -> bool:
     return any(row.intent == intent for row in core.store.of_run(run[:RUN_CHARS]))
 
 
-def started_by_others(core: Core, permit: VerifiedRecord[Permit] | None, runs: Collection[str]) -> bool:
+def started_by_others(
+    core: CoalitionCore, permit: VerifiedRecord[Permit] | None, runs: Collection[str]
+) -> bool:
     """Whether the work under a permit was begun by a run that is not among `runs`."""
     return permit is not None and begun_by_others(core.holdings.under(permit.id), permit.id, runs)
 
@@ -239,7 +247,7 @@ def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
 
-def wants_asking(core: Core, intent: bytes) -> bool:
+def wants_asking(core: CoalitionCore, intent: bytes) -> bool:
     """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
     pursuit = core.requester.pursuit(intent)
     if pursuit is None or (permit := pursuit.standing_permit) is None:
@@ -247,7 +255,7 @@ def wants_asking(core: Core, intent: bytes) -> bool:
     return needs_new_decision(HeldPermit(core, pursuit.intent, permit))
 
 
-def _lapsed_beside(core: Core, intent: bytes) -> list[bytes]:
+def _lapsed_beside(core: CoalitionCore, intent: bytes) -> list[bytes]:
     """The intents of the same run whose permits ran out, too, before their work began.
 
     If a run is late, all of its steps are late. They are asked for together, and each finds its permit.
@@ -265,14 +273,14 @@ def _lapsed_beside(core: Core, intent: bytes) -> list[bytes]:
     return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))
 
 
-def is_begun(core: Core, intent: bytes) -> bool:
+def is_begun(core: CoalitionCore, intent: bytes) -> bool:
     """Whether work has begun under the permit of an intent. The rest of it is asked for when it is needed."""
     pursuit = core.requester.pursuit(intent)
     permit = pursuit.permit if pursuit is not None else None
     return permit is not None and any(isinstance(r.body, Start) for r in core.holdings.under(permit.id))
 
 
-def withdraw(core: Core, intent: bytes) -> WithdrawalAnswer:
+def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
     """Take back an undecided intent of this node, and tell every member.
 
     No member asks its people to approve it any more, and approvals that were given have no effect.

@@ -14,7 +14,7 @@ import msgspec
 
 from comity.attestation.machines.pursuit import Pursuit
 from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by
 from comity.node.facts.answers import PERMITTED, UNSETTLED, WITHDRAWN
 from comity.node.messages.terms import cause_form
@@ -46,7 +46,7 @@ _VOTES: Final = ("refuse", "defer", "restrict", "execute")
 class Decided:
     """The intent of a step in one coalition, with the answer of that coalition alone."""
 
-    core: Core
+    core: CoalitionCore
     pursuit: Pursuit
     answer: StepAnswer
 

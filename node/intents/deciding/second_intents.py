@@ -14,7 +14,7 @@ from dataclasses import replace
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by, together
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.answers import pursuit_of
@@ -25,7 +25,7 @@ from comity.node.intents.drafting.drafts import Share
 from comity.node.intents.drafting.shares import Part, drafted
 
 
-def note_second(core: Core, form: StepForm, parts: Sequence[Part]) -> None:
+def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[Part]) -> None:
     """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
 
     Raises:
@@ -59,7 +59,9 @@ def _changed(why: str) -> Refused:
     return Refused("input_without_lineage", why, 409, "run the step again")
 
 
-def continued(core: Core, form: StepForm, defaults: Defaults, parts: Sequence[Part]) -> Sequence[Part]:
+def continued(
+    core: CoalitionCore, form: StepForm, defaults: Defaults, parts: Sequence[Part]
+) -> Sequence[Part]:
     """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
     latest = parts
     while len(copies := _later_copies(latest[0])) > len(latest[0].form.column_copies):
@@ -80,7 +82,7 @@ def _later_copies(part: Part) -> list[ColumnCopy]:
     return []
 
 
-def _has_same_policies(core: Core, intent: bytes) -> bool:
+def _has_same_policies(core: CoalitionCore, intent: bytes) -> bool:
     pursuit = core.requester.pursuit(intent)
     if pursuit is None or pursuit.permit is None:
         return False

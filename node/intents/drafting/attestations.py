@@ -11,7 +11,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.requester_events import Attested
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.evidence import is_challenged, measurement_in
 from comity.node.messages.misfits import misfit
 from comity.protocol.envelope import SignedRecord
@@ -23,7 +23,7 @@ from comity.protocol.records import decode_body
 
 
 def attestation(
-    core: Core,
+    core: CoalitionCore,
     intent: bytes,
     context: ContextForm,
     sources: Iterable[bytes],
@@ -65,7 +65,9 @@ def attestation(
     return record
 
 
-def replace_evidence(core: Core, intent: bytes, written: SignedRecord, *, lapsed: bool = False) -> None:
+def replace_evidence(
+    core: CoalitionCore, intent: bytes, written: SignedRecord, *, lapsed: bool = False
+) -> None:
     """Give an intent new evidence. The members are asked again if the context is another one.
 
     A permit is also replaced if it has lapsed, or if it names the key of another process.

@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
 from comity.node.facts.unconfirmed import require_confirmed
 from comity.node.facts.unnamed_runs import automation_in, automation_of, realm_under, usual_realm
@@ -40,12 +40,12 @@ class Defaults:
     credential: bytes | None
 
 
-def defaults_in(core: Core, defaults: Defaults) -> Defaults:
+def defaults_in(core: CoalitionCore, defaults: Defaults) -> Defaults:
     """The defaults for one of several coalitions, each of which has its own credential for automation."""
     return replace(defaults, credential=automation_of(core)) if core.coalitions.are_several else defaults
 
 
-def realm_foreseen(core: Core, credential: str, ticket: str) -> str:
+def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
     """The realm in which a step with this credential or ticket will work, unless it does so in a less harmful way.
 
     A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
@@ -73,18 +73,18 @@ def _tickets(text: str) -> list[SignedRecord]:
         raise Refused("ticket_unreadable", f"the launch ticket is not a record: {exc}", 422) from exc
 
 
-def _ticket_for(core: Core, text: str) -> SignedRecord | None:
+def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
     """The ticket for a coalition among those of a run, or else the first."""
     tickets = _tickets(text) if text else []
     return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
 
 
-def _signed_under(core: Core, text: str) -> bytes | None:
+def _signed_under(core: CoalitionCore, text: str) -> bytes | None:
     ticket = _ticket_for(core, text)
     return ticket.header.authority if ticket is not None else None
 
 
-def ticket_of(core: Core, text: str, run: RunReference) -> SignedRecord | None:
+def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord | None:
     """The launch ticket of a run in one coalition, verified. None if it has only tickets for others of this node.
 
     Raises:
@@ -116,7 +116,7 @@ def ticket_of(core: Core, text: str, run: RunReference) -> SignedRecord | None:
     return record
 
 
-def credential_of(core: Core, form: StepForm, defaults: Defaults) -> VerifiedRecord[Credential]:
+def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> VerifiedRecord[Credential]:
     """The credential that a step names, that of its ticket, or else the default.
 
     Raises:
@@ -147,7 +147,7 @@ def credential_of(core: Core, form: StepForm, defaults: Defaults) -> VerifiedRec
     return record
 
 
-def _counterpart(core: Core, credential: bytes) -> bytes:
+def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
     """A credential of this coalition for the holder of one of another coalition: the same subject, key and realm.
 
     The credential for automation never takes its place, because it may allow what the holder may not.
@@ -178,7 +178,7 @@ def _counterpart(core: Core, credential: bytes) -> bytes:
     ).id
 
 
-def _issuing(core: Core, like: VerifiedRecord[Credential]) -> str:
+def _issuing(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
     """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
     body, realm = like.body, realm_under(like.body)
     words = [
@@ -194,15 +194,15 @@ def _issuing(core: Core, like: VerifiedRecord[Credential]) -> str:
     return " ".join(words)
 
 
-def _in(core: Core) -> str:
+def _in(core: CoalitionCore) -> str:
     return f" in {core.name}" if core.coalitions.are_several else ""
 
 
-def _option(core: Core) -> str:
+def _option(core: CoalitionCore) -> str:
     return f" --coalition {word(core.name)}" if core.coalitions.are_several else ""
 
 
-def _credential_named(core: Core, text: str) -> bytes:
+def _credential_named(core: CoalitionCore, text: str) -> bytes:
     """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
     if not text.startswith(PREVIEW):
         return id_in_form(text, "credential")

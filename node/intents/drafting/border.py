@@ -28,7 +28,7 @@ from comity.node.clearance.request import Request
 from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.vouching import carried_from, lets_enter, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.bounds import upgrade_hint
@@ -75,7 +75,7 @@ class _Data:
     versions: tuple[bytes, ...] = ()
 
 
-def shares_of(step: Division, defaults: Defaults) -> dict[Core, Share]:
+def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
     """The share of each coalition that decides on a step.
 
     Raises:
@@ -98,12 +98,12 @@ class _Border:
 
     def __init__(self, step: Division, purpose: str) -> None:
         self._step, self._purpose = step, purpose
-        self._inputs: dict[tuple[Core, str], list[_Data]] = {}
-        self._checked: set[tuple[Core, str]] = set()
+        self._inputs: dict[tuple[CoalitionCore, str], list[_Data]] = {}
+        self._checked: set[tuple[CoalitionCore, str]] = set()
         self._parents: dict[str, _Data] = {}
         """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
 
-    def share(self, core: Core, whole: Share) -> Share:
+    def share(self, core: CoalitionCore, whole: Share) -> Share:
         outputs = {asset: each for asset, each in self._step.outputs.items() if core in each.deciders}
         read = sorted({name for output in outputs.values() for name in output.inputs})
         inputs = [entry for name in read for entry in self._known(core, name)]
@@ -136,7 +136,7 @@ class _Border:
             is_whole=is_whole,
         )
 
-    def _known(self, core: Core, asset: str) -> list[InputForm]:
+    def _known(self, core: CoalitionCore, asset: str) -> list[InputForm]:
         """The slots of an input for which a coalition has to rely on its own records."""
         slots = self._step.inputs[asset]
         if _is_of_partner(core, asset):
@@ -149,7 +149,7 @@ class _Border:
             if (core in version.records if version is not None else not (is_made and entry.partition))
         ]
 
-    def _crossing(self, core: Core, asset: str, output: str) -> list[_Data]:
+    def _crossing(self, core: CoalitionCore, asset: str, output: str) -> list[_Data]:
         """The versions of an input that cross into a coalition."""
         if _is_of_partner(core, asset):
             return []
@@ -177,7 +177,7 @@ class _Border:
                 self._checked.add((core, f"{asset}@{partition}"))
                 _require_lineage(core, version.records[core])
 
-    def foresee(self, shares: Mapping[Core, Share], defaults: Defaults) -> bool:
+    def foresee(self, shares: Mapping[CoalitionCore, Share], defaults: Defaults) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
         crossing = {
@@ -192,13 +192,13 @@ class _Border:
         return self._parents != before
 
 
-def _require_lineage(core: Core, made: VerifiedRecord[Actuation]) -> None:
+def _require_lineage(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> None:
     for unmet in unmet_by(Request("read", core, [(core, made)])):
         hint = unmet.hint or f"comity why {word(made.body.asset)}"
         raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
 
-def _is_of_partner(core: Core, asset: str) -> bool:
+def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
     """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
     is_others = core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
     return is_others and governance_in(core).governs(asset)
@@ -215,7 +215,7 @@ def _joined(alike: list[_Data]) -> Iterator[_Data]:
         yield replace(some[0], slots=tuple(each.slots[0] for each in some), versions=versions)
 
 
-def _of_version(version: Version, into: Core, recognised: Sequence[Core]) -> _Data:
+def _of_version(version: Version, into: CoalitionCore, recognised: Sequence[CoalitionCore]) -> _Data:
     """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
     found: list[_Data] = []
     lower, vouched = next((each for each in recognised if each in version.records), None), None
@@ -238,15 +238,15 @@ def _of_version(version: Version, into: Core, recognised: Sequence[Core]) -> _Da
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
 
 
-def _translated(core: Core, vouched: Vouched) -> GovernanceState:
+def _translated(core: CoalitionCore, vouched: Vouched) -> GovernanceState:
     return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
 
 
-def _examiner(core: Core) -> Examiner:
+def _examiner(core: CoalitionCore) -> Examiner:
     return Examiner(core.holdings, governance_in(core), core.identity.member, core.clock.now())
 
 
-def _vouchable(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
+def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
         for lower in core.coalitions.beside(core) if batch.vouched is not None else ():
@@ -258,7 +258,7 @@ def _vouchable(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> I
                     core.carried.lacks(crossing.entry(core.coalition), objection.cause)
 
 
-def _foreseen(core: Core, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
+def _foreseen(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
     """The outputs of a share as they will be if they get the approvals that they need."""
     case = case_of(core, draft(core, share, defaults))
     judgement = judge(case)
@@ -306,7 +306,7 @@ def _merged(some: Sequence[_Data]) -> _Data:
     return _Data(slots, state, columns, any(each.marked for each in some))
 
 
-def _origin(core: Core, data: _Data) -> bytes:
+def _origin(core: CoalitionCore, data: _Data) -> bytes:
     """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
     if data.vouched is not None:
         return origin_of(core.coalition, data.versions)
@@ -316,7 +316,11 @@ def _origin(core: Core, data: _Data) -> bytes:
 
 
 def _crossed(
-    core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm], notes: Sequence[ColumnNoteForm]
+    core: CoalitionCore,
+    origin: bytes,
+    data: _Data,
+    forms: Sequence[OutputForm],
+    notes: Sequence[ColumnNoteForm],
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
@@ -343,7 +347,7 @@ def _crossed(
     return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
 
 
-def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data]) -> None:
+def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_Data]) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
     if core.holdings.edition < Edition.THIRD:
         raise Refused(
@@ -374,7 +378,7 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data])
         )
 
 
-def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:
+def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Data]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
     below = {each.coalition: each for each in carried_from(core)}
     for batch, vouched in ((each, each.vouched) for each in data if each.vouched is not None):
@@ -391,12 +395,12 @@ def _require_sealed(core: Core, asset: str, data: Sequence[_Data]) -> None:
             )
 
 
-def _require_agreed_below(core: Core, owner: str, to: Destination, data: Sequence[_Data]) -> None:
+def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Data]) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
     for batch in (
         each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
     ):
-        held: dict[Core, list[bytes]] = {}
+        held: dict[CoalitionCore, list[bytes]] = {}
         versions = [found for slot in batch.slots for found in core.coalitions.versions_in(slot)]
         for holder, made in versions:
             held.setdefault(holder, []).append(made.id)

@@ -15,7 +15,7 @@ from comity.node.client.column_forms import REPLACED, ColumnCopy
 from comity.node.client.forms import ColumnNoteForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.undeclared_columns import with_undeclared
 from comity.protocol.column_classes import PLAIN, WILDCARD, column_key, keys_of
@@ -29,7 +29,7 @@ a class that is lost by this, and refuses the model."""
 
 
 def with_notes(
-    core: Core,
+    core: CoalitionCore,
     classes: tuple[ItemClass, ...],
     outputs: Mapping[str, OutputForm],
     supposed: Sequence[Input] = (),
@@ -88,7 +88,7 @@ def with_notes(
     return with_undeclared(core, noted, outputs, supposed)
 
 
-def copies_counted(core: Core, form: StepForm) -> Sequence[ColumnCopy]:
+def copies_counted(core: CoalitionCore, form: StepForm) -> Sequence[ColumnCopy]:
     """The copies of columns that a coalition takes into account: none before the fifth edition."""
     return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
 
@@ -112,7 +112,7 @@ def with_copied_sources(
 
 
 def _names_read(
-    core: Core, governance: Governance, group: ItemClass, earlier: Sequence[ItemClass]
+    core: CoalitionCore, governance: Governance, group: ItemClass, earlier: Sequence[ItemClass]
 ) -> Iterator[str]:
     """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
     reached, waiting = set[int](), [group]
@@ -133,7 +133,7 @@ def _names_read(
 
 
 def _with_older_rows(
-    core: Core, governance: Governance, group: ItemClass, forms: Iterable[ColumnNoteForm]
+    core: CoalitionCore, governance: Governance, group: ItemClass, forms: Iterable[ColumnNoteForm]
 ) -> list[ColumnNoteForm]:
     """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
     versions = {item.previous for item in group.items if item.previous is not None}

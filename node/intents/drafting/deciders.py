@@ -17,7 +17,7 @@ from comity.attestation.machines.releasing import lacking, released
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import certificate_end
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import newest_heads
 from comity.node.core.reach import OUT
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in
@@ -34,23 +34,23 @@ from comity.protocol.vouchers import stands_for
 class Version:
     """The newest version of an input, with its record in each coalition that has one."""
 
-    records: dict[Core, VerifiedRecord[Actuation]]
+    records: dict[CoalitionCore, VerifiedRecord[Actuation]]
 
     @property
     def slot(self) -> Slot:
         made = next(iter(self.records.values()))
         return made.member, made.body.asset, made.body.partition, made.body.generation
 
-    def states(self) -> dict[Core, GovernanceState]:
+    def states(self) -> dict[CoalitionCore, GovernanceState]:
         return {core: made.header.governance for core, made in self.records.items() if made.header.governance}
 
-    def seats(self) -> dict[str, list[Core]]:
+    def seats(self) -> dict[str, list[CoalitionCore]]:
         """The other owners, each with the coalitions in which it is heard.
 
         An owner is heard where it is a member, and only the records there say whether it has released its say. If it
         is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
         """
-        states, found = self.states(), dict[str, list[Core]]()
+        states, found = self.states(), dict[str, list[CoalitionCore]]()
         for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
             own = [core for core in states if was_member(core.holdings.chain, owner)]
             if not own and any(stands_for(owner, core.coalition) for core in states):
@@ -65,7 +65,7 @@ class Version:
         return found
 
 
-def _is_behind_stand_in(owner: str, states: Mapping[Core, GovernanceState]) -> bool:
+def _is_behind_stand_in(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
     """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
     shared = {each for core, state in states.items() if not core.is_alone for each in state.owners}
     regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
@@ -74,17 +74,17 @@ def _is_behind_stand_in(owner: str, states: Mapping[Core, GovernanceState]) -> b
     )
 
 
-def _others(core: Core, state: GovernanceState) -> Iterator[str]:
+def _others(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
     return (owner for owner in state.owners if owner != core.identity.member)
 
 
-def _successor(core: Core, owner: str) -> Core:
+def _successor(core: CoalitionCore, owner: str) -> CoalitionCore:
     """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
     later = core.coalitions.successor_of(core)
     return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
 
 
-def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:
+def newest_version(cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str) -> Version | None:
     """The records that `newest_heads` names; None if no coalition has one."""
     heads = newest_heads(cores, asset, partition, realm).items()
     records = {core: made for core, i in heads if (made := core.holdings.get(i, Actuation)) is not None}
@@ -104,7 +104,7 @@ class Output:
     forms: list[OutputForm]
     inputs: frozenset[str]
     parents: frozenset[str]
-    deciders: frozenset[Core] = frozenset()
+    deciders: frozenset[CoalitionCore] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,13 +121,13 @@ class Division:
     realm: str
     inputs: dict[str, list[tuple[InputForm, Version | None]]]
     outputs: dict[str, Output]
-    deciders: list[Core]
+    deciders: list[CoalitionCore]
 
     def versions(self, asset: str) -> list[Version]:
         return [version for _, version in self.inputs[asset] if version is not None]
 
 
-def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
+def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Division:
     """Divide a step among coalitions.
 
     Raises:
@@ -145,18 +145,18 @@ def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
     step = Division(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
     present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
     covering = {asset: _covering(cores, asset, output) for asset, output in step.outputs.items()}
-    covered = set[Core]().union(*covering.values())
+    covered = set[CoalitionCore]().union(*covering.values())
     if covered.isdisjoint(present):
         _require_present(covered, present, "covers the step")
         return step
     _require_not_dismissed(covered)
     above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
     heard_for = {asset: _heard(step.versions(asset), above) for asset in inputs}
-    heard: dict[str, set[Core]] = {}
-    deciders: dict[str, set[Core]] = {}
+    heard: dict[str, set[CoalitionCore]] = {}
+    deciders: dict[str, set[CoalitionCore]] = {}
     for asset, output in step.outputs.items():
         before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
-        heard[asset] = set[Core]().union(*before)
+        heard[asset] = set[CoalitionCore]().union(*before)
         _require_present(heard[asset], present, f"has members that own data which {asset} is derived from")
         deciders[asset] = heard[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
@@ -170,7 +170,7 @@ def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
     return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_alone))
 
 
-def _with_earlier_versions(cores: Sequence[Core], form: StepForm, realm: str) -> StepForm:
+def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> StepForm:
     """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
     slots = ((each, asset_id(cores[0], each.asset)) for each in form.outputs)
     known = [each for each, asset in slots if newest_version(cores, asset, each.partition, realm) is not None]
@@ -181,7 +181,7 @@ def _with_earlier_versions(cores: Sequence[Core], form: StepForm, realm: str) ->
     )
 
 
-def _outputs(core: Core, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
+def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
     forms: dict[str, list[OutputForm]] = {}
     ids = assets_made(core, form)
     for output in form.outputs:
@@ -202,7 +202,7 @@ def _outputs(core: Core, form: StepForm, inputs: frozenset[str]) -> dict[str, Ou
         ) from exc
 
 
-def _covering(cores: Iterable[Core], asset: str, output: Output) -> set[Core]:
+def _covering(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set[CoalitionCore]:
     """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
     return {
         core
@@ -212,14 +212,14 @@ def _covering(cores: Iterable[Core], asset: str, output: Output) -> set[Core]:
     }
 
 
-def _heard(versions: Iterable[Version], above: Sequence[Core]) -> set[Core]:
+def _heard(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[CoalitionCore]:
     """The coalitions in which the other owners of some versions are heard.
 
     Args:
         above: the coalitions that govern all outputs. In these, a carrier reads its vouched versions like any other
             member. Otherwise it could pool them only if the data of all regions crossed into its own.
     """
-    heard: set[Core] = set()
+    heard: set[CoalitionCore] = set()
     for version in versions:
         left = {
             region
@@ -236,7 +236,7 @@ def _heard(versions: Iterable[Version], above: Sequence[Core]) -> set[Core]:
     return heard
 
 
-def _is_released(version: Version, region: Core, above: Core) -> bool:
+def _is_released(version: Version, region: CoalitionCore, above: CoalitionCore) -> bool:
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
     made, governance, now = version.records[region], governance_in(region), region.clock.now()
     return not any(each.policy.releases for each in governance.bundles) or all(
@@ -247,7 +247,7 @@ def _is_released(version: Version, region: Core, above: Core) -> bool:
     )
 
 
-def _require_certified(cores: Iterable[Core]) -> None:
+def _require_certified(cores: Iterable[CoalitionCore]) -> None:
     """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
     for core in cores:
         if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
@@ -260,7 +260,7 @@ def _require_certified(cores: Iterable[Core]) -> None:
             )
 
 
-def _require_not_dismissed(covering: Iterable[Core]) -> None:
+def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
     """Other members must not be able to take their rules off a step without anybody here noticing it."""
     for core in covering:
         if core.coalitions.has_dismissed(core):
@@ -269,7 +269,7 @@ def _require_not_dismissed(covering: Iterable[Core]) -> None:
             raise Refused("member_left", said, 409, f"to go on without its rules: {leave}")
 
 
-def _require_present(needed: Iterable[Core], present: Sequence[Core], because: str) -> None:
+def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:
     gone = sorted(core.name for core in needed if core not in present)
     if gone:
         raise Refused(

@@ -24,7 +24,7 @@ from comity.attestation.machines.voter import build_case
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.core.heads import generations_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
@@ -102,12 +102,12 @@ class Draft:
     vouchable: frozenset[bytes] = frozenset()
 
 
-def assets_made(core: Core, form: StepForm) -> dict[str, str]:
+def assets_made(core: CoalitionCore, form: StepForm) -> dict[str, str]:
     """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
     return {name: asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)}
 
 
-def is_governed(core: Core, form: StepForm) -> bool:
+def is_governed(core: CoalitionCore, form: StepForm) -> bool:
     """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
 
     A step that would make another member's asset is always governed, because only the asset's writer makes it.
@@ -125,7 +125,7 @@ def is_governed(core: Core, form: StepForm) -> bool:
     return any(governance.governs(name) for name in [*made, *(asset_id(core, i.asset) for i in form.inputs)])
 
 
-def require_open(core: Core, form: StepForm) -> None:
+def require_open(core: CoalitionCore, form: StepForm) -> None:
     """Check that no coalition which is out has a say on a step, unless all that it makes is under observation.
 
     Raises:
@@ -137,7 +137,7 @@ def require_open(core: Core, form: StepForm) -> None:
             core.coalitions.require_open([*made, *(asset_id(core, each.asset) for each in form.inputs)])
 
 
-def is_observed(core: Core, form: StepForm) -> bool:
+def is_observed(core: CoalitionCore, form: StepForm) -> bool:
     """Whether a step runs as before, and the node only records how it would have decided on the step.
 
     Observation has to cover everything that the step makes, or else every governed asset that it makes or reads.
@@ -155,7 +155,7 @@ def is_observed(core: Core, form: StepForm) -> bool:
 
 
 def versions_read(
-    core: Core,
+    core: CoalitionCore,
     slots: Iterable[tuple[str, str]],
     realm: str = PRODUCTION,
     kept: frozenset[str] | None = None,
@@ -190,7 +190,7 @@ def versions_read(
 
 
 def missing_inputs(
-    core: Core,
+    core: CoalitionCore,
     slots: Iterable[tuple[str, str]],
     realm: str = PRODUCTION,
     kept: frozenset[str] | None = None,
@@ -199,7 +199,7 @@ def missing_inputs(
     return versions_read(core, slots, realm, kept)[1]
 
 
-def columns_made(core: Core, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
+def columns_made(core: CoalitionCore, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
     listed = [_declared(core, alike[0]) for alike in _alike(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
@@ -216,7 +216,7 @@ def run_of(form: StepForm) -> str:
     return form.continues or form.run
 
 
-def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -> Draft:
+def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "staged") -> Draft:
     """Write the intent of a step, in one way.
 
     Raises:
@@ -288,12 +288,12 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     )
 
 
-def _is_outside(core: Core) -> bool:
+def _is_outside(core: CoalitionCore) -> bool:
     """Whether partners read an intent who take no part in some of the organization's work."""
     return core.coalitions.are_several and not core.is_alone
 
 
-def _run(core: Core, form: StepForm) -> RunReference:
+def _run(core: CoalitionCore, form: StepForm) -> RunReference:
     """The reference to the run that a step belongs to: the run that its own one continues, or else its own.
 
     Raises:
@@ -309,7 +309,7 @@ def _run(core: Core, form: StepForm) -> RunReference:
     return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
 
 
-def sources_of(core: Core, form: StepForm) -> dict[str, bytes]:
+def sources_of(core: CoalitionCore, form: StepForm) -> dict[str, bytes]:
     """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
     if form.sources is None or core.holdings.edition < Edition.FOURTH:
         return {}
@@ -317,7 +317,7 @@ def sources_of(core: Core, form: StepForm) -> dict[str, bytes]:
     return {asset_id(core, name): digest for name, digest in digests.items()}
 
 
-def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
+def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
     origins = _origins(core, form, inputs)
@@ -363,7 +363,7 @@ class _Origins:
     parents: frozenset[str]
 
 
-def _origins(core: Core, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _Origins]:
+def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _Origins]:
     """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
 
     Records of the first edition cannot name them.
@@ -402,7 +402,7 @@ def _parents_first(slots: list[_Slot], origins: Mapping[str, _Origins]) -> list[
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
-def _declared(core: Core, output: OutputForm) -> tuple[str, ...]:
+def _declared(core: CoalitionCore, output: OutputForm) -> tuple[str, ...]:
     """The columns that an output declares. If its definition declares none, signed policy may list them."""
     if output.columns is not None:
         return tuple(map(column_spelled, output.columns))
@@ -422,7 +422,7 @@ def _require_partitions(asset: str, partitions: list[str]) -> None:
         raise Refused("form_invalid", f"partition {partitions[0][:80]!r} of {asset}: {bound}", 422) from exc
 
 
-def _items(core: Core, asset: str, partitions: list[str], realm: str) -> tuple[Item, ...]:
+def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -> tuple[Item, ...]:
     _require_partitions(asset, partitions)
     # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
@@ -436,7 +436,7 @@ def _items(core: Core, asset: str, partitions: list[str], realm: str) -> tuple[I
     )
 
 
-def _inputs(core: Core, form: StepForm, realm: str) -> tuple[bytes, ...]:
+def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...]:
     """The newest promoted actuation of every governed input that a realm can see."""
     kept = columns_made(core, form.outputs)
     found, missing = versions_read(core, ((each.asset, each.partition) for each in form.inputs), realm, kept)
@@ -454,7 +454,7 @@ def _inputs(core: Core, form: StepForm, realm: str) -> tuple[bytes, ...]:
     return tuple(sorted(_read_before(core, form.follows, found) if form.follows else found))
 
 
-def _read_before(core: Core, follows: str, newest: set[bytes]) -> set[bytes]:
+def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
     """The versions that a step has read under an earlier intent, and those of the newest that it has made under it."""
     first = core.holdings.get(dict(together(core, id_in_form(follows, "follows"))).get(core), Intent)
     if first is None:
@@ -465,7 +465,7 @@ def _read_before(core: Core, follows: str, newest: set[bytes]) -> set[bytes]:
     return {*first.body.inputs(), *made}
 
 
-def observed_hint(core: Core, asset: str) -> str:
+def observed_hint(core: CoalitionCore, asset: str) -> str:
     """Say what to do about an input whose versions have no lineage, because it is under observation. Empty if not."""
     if not core.observed().covers(asset):
         return ""
@@ -476,7 +476,9 @@ def observed_hint(core: Core, asset: str) -> str:
     )
 
 
-def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()) -> str:
+def input_hint(
+    core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
+) -> str:
     """Say what to do about inputs that are not known here. The message before this hint names them."""
     observed = observed_hint(core, asset)
     if observed:
@@ -500,7 +502,7 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
     )
 
 
-def case_of(core: Core, drafted: Draft) -> Case:
+def case_of(core: CoalitionCore, drafted: Draft) -> Case:
     """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
     holdings, governance = core.holdings, governance_in(core)
     try:

@@ -13,7 +13,7 @@ from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.bounds import upgrade_hint
@@ -33,7 +33,7 @@ from comity.protocol.value_obligations import LISTS, PERIOD
 from comity.protocol.verified import VerifiedRecord
 
 
-def with_lists(core: Core, form: StepForm) -> StepForm:
+def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
     """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
     names = _lists_by_output(core, form)
     if not names:
@@ -51,7 +51,7 @@ def with_lists(core: Core, form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *map(InputForm, new)], outputs=outputs)
 
 
-def _lists_by_output(core: Core, form: StepForm) -> dict[str, list[str]]:
+def _lists_by_output(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
     policies = (policy for each in core.coalitions.with_copy(core) for policy in each.policies)
     bundles = [each for each in policies if "_listed" in each.policy.rules]
@@ -83,9 +83,11 @@ def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, Written]]]:
     return found
 
 
-def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, VerifiedRecord[Actuation]] | None:
+def list_read(
+    core: CoalitionCore, intent: bytes, name: str
+) -> tuple[CoalitionCore, VerifiedRecord[Actuation]] | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, found = asset_id(core, name), dict[str, tuple[Core, VerifiedRecord[Actuation]]]()
+    asset, found = asset_id(core, name), dict[str, tuple[CoalitionCore, VerifiedRecord[Actuation]]]()
     for holder, intent_id in together(core, intent):
         asked = holder.holdings.get(intent_id, Intent)
         for made in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
@@ -94,7 +96,7 @@ def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, VerifiedRecor
     return found.get("") if len(found) == 1 else None
 
 
-def require_periods_known(core: Core) -> None:
+def require_periods_known(core: CoalitionCore) -> None:
     """Refuse data under a list with a period in a coalition whose voters would admit what is made from them for ever.
 
     Raises:
@@ -105,7 +107,9 @@ def require_periods_known(core: Core) -> None:
         raise Refused("crossing_not_possible", said, 409, upgrade_hint(core.name))
 
 
-def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obligation | TermForm]) -> None:
+def require_lists_of_step(
+    core: CoalitionCore, form: StepForm, obligations: Iterable[Obligation | TermForm]
+) -> None:
     """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
 
     Args:

@@ -8,19 +8,19 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.node.client.problems import Refused, first_of
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.editions import Edition
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import Code
 
 
-def purpose_of(core: Core, named: str) -> str:
+def purpose_of(core: CoalitionCore, named: str) -> str:
     """The purpose that a step or its node names, or else the only one that policies name; empty if there is none."""
     known = _purposes_named(core)
     return named or (next(iter(known)) if len(known) == 1 else "")
 
 
-def common_purpose(cores: Sequence[Core], named: str, default: str) -> tuple[str, bool]:
+def common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> tuple[str, bool]:
     """The one purpose of a step in all coalitions that decide on it, and whether a policy of one of them names it.
 
     The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
@@ -32,12 +32,14 @@ def common_purpose(cores: Sequence[Core], named: str, default: str) -> tuple[str
     return purpose, any(purpose in each for each in known)
 
 
-def _purposes_named(core: Core) -> set[str]:
+def _purposes_named(core: CoalitionCore) -> set[str]:
     """The purposes that the policies in force list."""
     return {each.name for bundle in core.policies for each in bundle.policy.purposes}
 
 
-def require_purpose(core: Core, purpose: str, credential: Credential, *, is_known: bool = False) -> None:
+def require_purpose(
+    core: CoalitionCore, purpose: str, credential: Credential, *, is_known: bool = False
+) -> None:
     """Check that a purpose is one that policies know, or the credential. A misspelt one would lift their restrictions.
 
     Coalitions that judge by the first edition keep the purposes that they have used without listing them.

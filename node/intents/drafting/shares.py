@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.border import shares_of
 from comity.node.intents.drafting.deciders import divided, newest_version
@@ -21,12 +21,12 @@ from comity.protocol.ways import realm_of
 class Part:
     """The draft of a step for one coalition."""
 
-    core: Core
+    core: CoalitionCore
     form: StepForm
     chosen: Chosen
 
 
-def is_under_observation(core: Core, form: StepForm) -> bool:
+def is_under_observation(core: CoalitionCore, form: StepForm) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
     if not core.observed().patterns:
         return False
@@ -37,8 +37,8 @@ def is_under_observation(core: Core, form: StepForm) -> bool:
 
 
 def shares(
-    cores: Sequence[Core], form: StepForm, defaults: Defaults, realm: str = ""
-) -> Mapping[Core, StepForm]:
+    cores: Sequence[CoalitionCore], form: StepForm, defaults: Defaults, realm: str = ""
+) -> Mapping[CoalitionCore, StepForm]:
     """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
 
     Raises:
@@ -52,7 +52,7 @@ def shares(
     return shares_of(step, defaults) if step.deciders else {}
 
 
-def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
+def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[Part]:
     """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
 
     Raises:
@@ -61,7 +61,9 @@ def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
     return drafts_of(shares_in_one_way(core, form, defaults), defaults)
 
 
-def shares_in_one_way(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
+def shares_in_one_way(
+    core: CoalitionCore, form: StepForm, defaults: Defaults
+) -> Mapping[CoalitionCore, StepForm]:
     if is_under_observation(core, form):
         return {}
     cores = list(core.coalitions)
@@ -76,7 +78,7 @@ def shares_in_one_way(core: Core, form: StepForm, defaults: Defaults) -> Mapping
     }
 
 
-def drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
+def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> list[Part]:
     parts = [
         Part(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
         for core, form in forms.items()
@@ -95,7 +97,7 @@ def drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
 
 
 def lacking_inputs(
-    core: Core, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None = None
+    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None = None
 ) -> list[tuple[str, str]]:
     """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
     slots = list(slots)
@@ -109,6 +111,8 @@ def lacking_inputs(
     return list(lacking)
 
 
-def observed_shares(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
+def observed_shares(
+    core: CoalitionCore, form: StepForm, defaults: Defaults
+) -> Mapping[CoalitionCore, StepForm]:
     """The step under observation as each coalition would judge it. If none would, the first one notes that."""
     return shares(list(core.coalitions), form, defaults) or {core: form}

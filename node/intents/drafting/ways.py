@@ -16,7 +16,7 @@ from comity.attestation.judgement.case import Fault, Grants, Judgement
 from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.causes_shown import causes_shown
@@ -48,7 +48,7 @@ class Chosen:
     tried: Tried = ()
 
 
-def draft_least_harmful(core: Core, form: StepForm, defaults: Defaults, tier: int = 0) -> Chosen:
+def draft_least_harmful(core: CoalitionCore, form: StepForm, defaults: Defaults, tier: int = 0) -> Chosen:
     """Write the intent of a step in the least harmful way that serves it.
 
     The choice is:
@@ -86,7 +86,7 @@ def draft_least_harmful(core: Core, form: StepForm, defaults: Defaults, tier: in
     return Chosen(drafts[chosen], chosen, tried)
 
 
-def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
+def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> Way:
     """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
 
     Raises:
@@ -117,7 +117,7 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
 
 
 def _drafts(
-    core: Core, form: StepForm, defaults: Defaults, ways: Sequence[Way]
+    core: CoalitionCore, form: StepForm, defaults: Defaults, ways: Sequence[Way]
 ) -> tuple[dict[Way, Draft], dict[Way, WayTried]]:
     """The draft of each way, and the ways that have no draft because an input is missing there.
 
@@ -138,7 +138,7 @@ def _drafts(
     return drafts, lacking
 
 
-def _ways_named(core: Core, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
+def _ways_named(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
     """The ways for the purpose of a step, by each policy that names some."""
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     return [
@@ -149,7 +149,7 @@ def _ways_named(core: Core, form: StepForm, defaults: Defaults) -> list[frozense
     ]
 
 
-def ways_that_serve(core: Core, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
+def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
     """The ways that the purpose admits and that the step can do, the least harmful first.
 
     If several policies name ways for a purpose, only the ways that all of them name are admitted.
@@ -177,7 +177,7 @@ def ways_that_serve(core: Core, form: StepForm, defaults: Defaults) -> tuple[Way
     return ways
 
 
-def _asked_for(core: Core, drafted: Draft, form: StepForm) -> IntentRow | None:
+def _asked_for(core: CoalitionCore, drafted: Draft, form: StepForm) -> IntentRow | None:
     run = run_of(form)
     rows = core.store.intents(dedup=drafted.dedup)
     return next((row for row in rows if row.run == run and row.step == form.step), None)
@@ -193,7 +193,7 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     return ways[-1]
 
 
-def _foreseen(core: Core, way: Way, drafted: Draft, granted: Grants) -> WayTried:
+def _foreseen(core: CoalitionCore, way: Way, drafted: Draft, granted: Grants) -> WayTried:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
     judgement = judge(replace(case_of(core, drafted), granted=granted))
     if isinstance(judgement, Fault):

@@ -17,7 +17,7 @@ import msgspec
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.forms import StepAnswer, StepForm, TermForm
 from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.core.heads import is_overtaken
 from comity.node.facts.answers import UNGOVERNED, UNSETTLED, WITHDRAWN
@@ -59,7 +59,9 @@ PARTITIONS_LISTED_MAX: Final = 8
 # Remembering and forgetting
 
 
-def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep, StepAnswer]]) -> str:
+def remember(
+    core: CoalitionCore, form: LaunchForm, answers: Iterable[tuple[LaunchedStep, StepAnswer]]
+) -> str:
     """Remember what a run waits for if it is held from now on, and forget a run that goes on.
 
     Returns the run that waits for the same already, if nobody started this one by hand. Then this one is not to be
@@ -108,7 +110,9 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
     return ""
 
 
-def _waits_for_the_same(core: Core, form: LaunchForm, same: bytes, since: int, known: HeldRun | None) -> str:
+def _waits_for_the_same(
+    core: CoalitionCore, form: LaunchForm, same: bytes, since: int, known: HeldRun | None
+) -> str:
     """The run that waits for the same and did so first; empty if there is none."""
     heard = core.clock.now() - UNHEARD_S_MAX
     for row in store_of_runs(core).runs(same=same):
@@ -119,7 +123,7 @@ def _waits_for_the_same(core: Core, form: LaunchForm, same: bytes, since: int, k
     return ""
 
 
-def end(core: Core, run: str) -> EndedRunAnswer:
+def end(core: CoalitionCore, run: str) -> EndedRunAnswer:
     """Forget a held run that will not go on. Its undecided intents are withdrawn, unless another run waits for them.
 
     If another held run waits for an intent, the intent belongs to that run from now on. It is withdrawn when the last
@@ -133,7 +137,7 @@ def end(core: Core, run: str) -> EndedRunAnswer:
     return EndedRunAnswer(withdraw_unwanted(core, held.wanted_by, _intents(held.steps)))
 
 
-def remember_ticket(core: Core, held: HeldRun, ticket: SignedRecord) -> None:
+def remember_ticket(core: CoalitionCore, held: HeldRun, ticket: SignedRecord) -> None:
     """Remember that somebody has signed a launch ticket for a held run. The queue asks for the run again with it."""
     row = store_of_runs(core).run(held.run)
     if row is not None:
@@ -146,7 +150,7 @@ def _intents(steps: Iterable[HeldStep]) -> frozenset[str]:
     return frozenset(step.intent for step in steps if step.intent)
 
 
-def withdraw_unwanted(core: Core, whose: frozenset[str], intents: frozenset[str]) -> list[str]:
+def withdraw_unwanted(core: CoalitionCore, whose: frozenset[str], intents: frozenset[str]) -> list[str]:
     """Withdraw the undecided ones of some intents if they belong to the runs `whose` and no held run waits for them.
 
     If another held run waits for an intent, the intent is given to that run. Returns the intents that were withdrawn.
@@ -169,7 +173,7 @@ def withdraw_unwanted(core: Core, whose: frozenset[str], intents: frozenset[str]
     return withdrawn
 
 
-def withdraw_overtaken(core: Core) -> list[bytes]:
+def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     """Withdraw the undecided intents that can no longer succeed, unless a held run or a program may wait for them.
 
     Their slot is taken, their inputs have newer versions, or the authority under which they were asked for has ended.
@@ -207,7 +211,7 @@ def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) 
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
 
-def _step(core: Core, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
+def _step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
     if answer.intent:
         return HeldStep(unit.step, answer.intent)
     slots: dict[str, list[str]] = {}
@@ -227,7 +231,7 @@ def _step(core: Core, unit: LaunchedStep, answer: StepAnswer, realm: str) -> Hel
 # Standing
 
 
-def standing_of(core: Core, run: str) -> RunStanding | None:
+def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
     """The standing of a held run; None if nothing is remembered of the run."""
     row = store_of_runs(core).run(run)
     if row is None:
@@ -251,7 +255,7 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 
-def at_launch(core: Core, answer: StepAnswer, *, has_device: bool) -> StepAnswer:
+def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> StepAnswer:
     """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
 
     def step_can_meet(need: TermForm) -> bool:
@@ -264,17 +268,17 @@ def at_launch(core: Core, answer: StepAnswer, *, has_device: bool) -> StepAnswer
     return replace(UNGOVERNED, intent=answer.intent) if goes_on else answer
 
 
-def _is_lost(core: Core, step: HeldStep) -> bool:
+def _is_lost(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
     lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.pursuit(own) is None)
     return any(row is None or row.status != "withdrawn" for row in lost)
 
 
-def _asked(core: Core, step: HeldStep) -> list[tuple[Core, bytes]]:
+def _asked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
     return together(core, bytes.fromhex(step.intent)) if step.intent else []
 
 
-def _said(core: Core, step: HeldStep) -> StepAnswer:
+def _said(core: CoalitionCore, step: HeldStep) -> StepAnswer:
     if not step.intent:
         return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
     if any(each.requester.pursuit(own) is None for each, own in _asked(core, step)):
@@ -283,12 +287,12 @@ def _said(core: Core, step: HeldStep) -> StepAnswer:
     return answer(core, bytes.fromhex(step.intent))
 
 
-def _is_here(core: Core, step: HeldStep) -> bool:
+def _is_here(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether an input that a step lacked is known now."""
     return bool(step.lacks) and len(lacking_inputs(core, step.lacks, step.realm)) < len(step.lacks)
 
 
-def _is_overtaken(core: Core, step: HeldStep) -> bool:
+def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
     pursuits = ((each, each.requester.pursuit(own)) for each, own in _asked(core, step))
     return any(
@@ -298,7 +302,7 @@ def _is_overtaken(core: Core, step: HeldStep) -> bool:
     )
 
 
-def _is_observed(core: Core, step: HeldStep) -> bool:
+def _is_observed(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether everything that a step makes is under observation now, so that it need not wait any more."""
     intents = (each.holdings.get(own, Intent) for each, own in _asked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
@@ -306,7 +310,7 @@ def _is_observed(core: Core, step: HeldStep) -> bool:
     return bool(made) and all(map(core.observed().covers, made))
 
 
-def withdraw_replaced(core: Core, form: StepForm, intent: str) -> None:
+def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:
     """Withdraw the undecided intents that a step of a run had before it was answered with an intent.
 
     Otherwise people would approve a request for which nobody waits. An intent that a held run waits for stays.

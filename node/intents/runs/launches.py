@@ -21,7 +21,7 @@ from comity.node.client.launch_forms import (
     RunStanding,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.facts.evidence import has_device
 from comity.node.intents.deciding.decisions import answer, submit
@@ -95,7 +95,7 @@ def _basis(parts: Iterable[Part]) -> bytes:
     return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
 
 
-def basis_of(core: Core, written: Draft) -> bytes:
+def basis_of(core: CoalitionCore, written: Draft) -> bytes:
     """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
 
     It covers:
@@ -154,7 +154,7 @@ def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
 
 
 def submit_unit(
-    core: Core, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, repeats: RefusedRepeats
+    core: CoalitionCore, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, repeats: RefusedRepeats
 ) -> StepAnswer:
     """File the intent of one step of a launch. If that is refused, the answer says why."""
     asked = step_form(form, unit)
@@ -185,7 +185,7 @@ def submit_unit(
 
 
 def note_refusals(
-    core: Core,
+    core: CoalitionCore,
     form: LaunchForm,
     answers: Iterable[tuple[LaunchedStep, StepAnswer]],
     defaults: Defaults,
@@ -202,7 +202,7 @@ def note_refusals(
 
 
 def explain_unit(
-    core: Core, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, reachable: frozenset[str]
+    core: CoalitionCore, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, reachable: frozenset[str]
 ) -> ExplainAnswer:
     """Explain what would be decided on a step that cannot be asked for yet."""
     asked = step_form(form, unit)
@@ -216,7 +216,7 @@ def explain_unit(
         )
 
 
-def standing_of(core: Core, run: str) -> RunStanding:
+def standing_of(core: CoalitionCore, run: str) -> RunStanding:
     """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
     held = holding.standing_of(core, run)
     if held is not None:

@@ -22,7 +22,7 @@ from comity.attestation.judgement.judge import judge
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import StepForm, TermForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_by_mode
 from comity.node.facts.observations import (
@@ -73,7 +73,9 @@ class Observer:
     def __init__(self) -> None:
         self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
 
-    def note(self, core: Core, form: StepForm, defaults: Defaults, reachable: Collection[str]) -> None:
+    def note(
+        self, core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: Collection[str]
+    ) -> None:
         """Judge a step under observation, and note its outcomes.
 
         Args:
@@ -128,7 +130,7 @@ class Observer:
         return is_new
 
 
-def note_contact_columns(core: Core, form: ContactColumns) -> ContactColumns:
+def note_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactColumns:
     """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
     for coalition in core.coalitions.present():
         rows = (
@@ -142,7 +144,7 @@ def note_contact_columns(core: Core, form: ContactColumns) -> ContactColumns:
     return form
 
 
-def note_alive(core: Core) -> None:
+def note_alive(core: CoalitionCore) -> None:
     """Note that the node runs, and since when it did not. Forget old observations. Call this every minute."""
     now = core.clock.now()
     if not core.observed().patterns:
@@ -154,7 +156,7 @@ def note_alive(core: Core) -> None:
         core.store.forget_observations(now - DAYS_KEPT * 86_400)
 
 
-def _note_time(core: Core, now: int) -> None:
+def _note_time(core: CoalitionCore, now: int) -> None:
     """Note that steps are seen now, and the time before in which none could be seen."""
     last = next((row.updated for row in core.store.observations("") if row.reason == ALIVE), now)
     if now - last > GAP_S:
@@ -162,14 +164,14 @@ def _note_time(core: Core, now: int) -> None:
     core.store.save_observation(Observation("", ALIVE, b"", now))
 
 
-def _made_by(core: Core, form: StepForm) -> list[str]:
+def _made_by(core: CoalitionCore, form: StepForm) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
     names = {asset_id(core, each.asset) for each in form.outputs}
     return sorted(name for name in names if len(name) <= NAME_BYTES_MAX)
 
 
 def _foreseen(
-    core: Core, form: StepForm, defaults: Defaults, reachable: frozenset[str]
+    core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: frozenset[str]
 ) -> dict[str, list[Seen]]:
     """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
     read = {asset_id(core, entry.asset) for entry in form.inputs}
@@ -207,7 +209,7 @@ def _foreseen(
     }
 
 
-def _made_from(core: Core, form: StepForm, name: str) -> set[str]:
+def _made_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
     """The assets of a step that are made from an input, also through other assets of the step."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for output in form.outputs:
@@ -222,7 +224,7 @@ def _made_from(core: Core, form: StepForm, name: str) -> set[str]:
     return found
 
 
-def _lacking(core: Core, form: StepForm, asset: str, partitions: list[str]) -> Seen:
+def _lacking(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
     """The reason that an input has no lineage, and was not made under observation either."""
     first, count = partitions[0], len(partitions)
     slots = f"{asset}@{first}" if first else asset
@@ -243,7 +245,7 @@ def _helped(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
 
 
 def _judged(
-    core: Core,
+    core: CoalitionCore,
     form: StepForm,
     defaults: Defaults,
     reachable: frozenset[str],
@@ -296,7 +298,7 @@ def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str
     ]
 
 
-def _reasons(core: Core, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:
+def _reasons(core: CoalitionCore, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:
     if class_outcome.mode is Mode.EXECUTE:
         return
     needs = [need_form(need) for need in class_outcome.needs]

@@ -28,7 +28,7 @@ from comity.node.client.forms import (
     DiscardForm,
 )
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
@@ -72,7 +72,7 @@ class _Work(NamedTuple):
     intent: VerifiedRecord[Intent]
 
 
-def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
+def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
     """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
 
     The versions in `also` are recorded with it, up to the first that is refused. Send that version by itself to learn
@@ -96,7 +96,7 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
         replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
         for output in requested
     ]
-    twins: dict[Core, list[ActuationForm]] = {}
+    twins: dict[CoalitionCore, list[ActuationForm]] = {}
     for coalition, intent in others:
         starts = _twin_starts(coalition, intent, first, form)
         twins[coalition] = [
@@ -121,7 +121,7 @@ def _require_seal_of_start(form: ActuationForm) -> None:
         raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
 
 
-def _step_of(forms: Mapping[Core, ActuationForm | DiscardForm]) -> tuple[list[Permitted], str]:
+def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[Permitted], str]:
     """The step of a request in each of its coalitions, and its asset. Raises: Refused: `start_unknown`."""
     work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
     step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
@@ -129,7 +129,7 @@ def _step_of(forms: Mapping[Core, ActuationForm | DiscardForm]) -> tuple[list[Pe
 
 
 def _require_salt(
-    first_forms: Mapping[Core, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
+    first_forms: Mapping[CoalitionCore, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
 ) -> None:
     """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
 
@@ -152,12 +152,12 @@ def _require_salt(
         )
 
 
-def _deciders(core: Core, form: ActuationForm | DiscardForm) -> Linked:
+def _deciders(core: CoalitionCore, form: ActuationForm | DiscardForm) -> Linked:
     return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
 
 
 def _twin_starts(
-    core: Core, intent: bytes, first: Core, form: ActuationForm | DiscardForm
+    core: CoalitionCore, intent: bytes, first: CoalitionCore, form: ActuationForm | DiscardForm
 ) -> list[VerifiedRecord[Start]]:
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
     first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
@@ -174,7 +174,7 @@ def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
 
 
 def _record_in_coalition(
-    core: Core, forms: Sequence[ActuationForm], *, repeats: bool
+    core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool
 ) -> list[ActuationAnswer]:
     """Record versions in one coalition, as many as may be recorded and as one answer holds."""
     candidates = _recordable(core, forms, repeats=repeats)
@@ -200,7 +200,7 @@ def _record_in_coalition(
     return answers
 
 
-def _count_recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
+def _count_recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
     """The number of versions that `actuate` could record. Nothing is written.
 
     Raises:
@@ -217,7 +217,7 @@ def _count_recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bo
     return len(candidates)
 
 
-def record_twins(core: Core, forms: Sequence[ActuationForm]) -> None:
+def record_twins(core: CoalitionCore, forms: Sequence[ActuationForm]) -> None:
     """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
 
     Raises:
@@ -239,7 +239,7 @@ class _Candidate:
     recorded: VerifiedRecord[Actuation] | None = None
 
 
-def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
+def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
     """The versions of a request, up to the first that may not be recorded.
 
     Raises:
@@ -284,7 +284,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
 
 
 def _own_actuations(
-    core: Core, records: Iterable[AnyRecord], outcome: str
+    core: CoalitionCore, records: Iterable[AnyRecord], outcome: str
 ) -> list[VerifiedRecord[Actuation]]:
     own = (version for version in only(Actuation, records) if version.member == core.identity.member)
     return [version for version in own if version.header.outcome == outcome]
@@ -295,7 +295,7 @@ def _is_same_version(form: ActuationForm | DiscardForm, version: Actuation) -> b
     return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
 
 
-def _promote(core: Core, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
+def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
     """Record versions, up to the first whose content is not permitted. Everything else was checked before.
 
     Raises:
@@ -338,7 +338,7 @@ def _promote(core: Core, candidates: Sequence[_Candidate]) -> list[ActuationAnsw
     ]
 
 
-def _has_sealed_data(core: Core, candidate: _Candidate) -> bool:
+def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
     """Whether a version is sealed, or is made from sealed data."""
     classes = permitted_classes(candidate.intent.body, candidate.permit.body.claims)
     outputs = (output for output in classes if output.group.asset == candidate.asset)
@@ -346,7 +346,7 @@ def _has_sealed_data(core: Core, candidate: _Candidate) -> bool:
     return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
-def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
+def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
     """Record what was staged under a start, and why it is not promoted. Readers see neither.
 
     Args:
@@ -375,7 +375,7 @@ def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardA
     return answers[0]
 
 
-def discard_twin(core: Core, form: DiscardForm, *, salted: bool) -> None:
+def discard_twin(core: CoalitionCore, form: DiscardForm, *, salted: bool) -> None:
     """Record in one coalition a discard that another one has recorded.
 
     Raises:
@@ -384,7 +384,7 @@ def discard_twin(core: Core, form: DiscardForm, *, salted: bool) -> None:
     _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
 
 
-def _store_discard(core: Core, staged: SignedRecord, verification: SignedRecord) -> DiscardAnswer:
+def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardAnswer:
     admission = core.admit([staged, verification], own=True, durable=True)
     if admission.rejected:
         raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
@@ -392,7 +392,7 @@ def _store_discard(core: Core, staged: SignedRecord, verification: SignedRecord)
 
 
 def _discard_records(
-    core: Core, form: DiscardForm, *, repeats: bool, salted: bool
+    core: CoalitionCore, form: DiscardForm, *, repeats: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
     """The actuation and the verification of a discard. Nothing is written.
 
@@ -436,7 +436,7 @@ def _discard_records(
     return staged, verification
 
 
-def _work_of(core: Core, form: ActuationForm | DiscardForm) -> _Work:
+def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
     """Look up the start that a form names, and check that it is for the form's intent, asset and partition.
 
     Raises:
@@ -456,7 +456,7 @@ def _work_of(core: Core, form: ActuationForm | DiscardForm) -> _Work:
     return _Work(asset, started, permit, intent)
 
 
-def _sign_actuation(core: Core, candidate: _Candidate, outcome: str) -> SignedRecord:
+def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) -> SignedRecord:
     """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
 
     Raises:
@@ -517,7 +517,7 @@ def _sign_actuation(core: Core, candidate: _Candidate, outcome: str) -> SignedRe
 
 
 def _require_classes_kept(
-    core: Core, body: Actuation, permitted: PermittedItem, older: Sequence[str]
+    core: CoalitionCore, body: Actuation, permitted: PermittedItem, older: Sequence[str]
 ) -> None:
     """Refuse a version whose older rows would lose a class. Columns that the policy lists have the policy's classes."""
     before = core.holdings.get(body.previous if older else None, Actuation)
@@ -539,7 +539,7 @@ def _require_classes_kept(
             raise Refused("older_rows_classed", text, hint=hint)
 
 
-def _parent_versions(core: Core, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
+def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
     """The versions under the same permit that a version is made from."""
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
     if not parents:
@@ -550,7 +550,7 @@ def _parent_versions(core: Core, permit: bytes, child: PermittedItem) -> Iterato
             yield version.id
 
 
-def _bound_by(core: Core, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
+def _bound_by(core: CoalitionCore, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
     """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
     if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
         return None

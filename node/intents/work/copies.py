@@ -35,7 +35,7 @@ from comity.node.client.governance_forms import (
     ReleaseForm,
 )
 from comity.node.client.problems import Refused, not_found
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.reach import OUT
 from comity.node.facts.assets import ADOPTION, named_here
 from comity.node.facts.results import approvals_of, lacking_for, merged, own_slots, sharing
@@ -55,7 +55,7 @@ from comity.protocol.identifiers import sha256
 from comity.protocol.verified import VerifiedRecord, is_a
 
 
-def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
+def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
     If the copy is about to be made, the release is recorded first, and the owners of the data are told.
@@ -142,7 +142,7 @@ def _note_waiting(request: Request[Literal["copy"]]) -> None:
                 coalition.publish([waits], (), durable=True)
 
 
-def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
+def all_kept(core: CoalitionCore) -> Iterator[list[KeptResults] | None]:
     """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
     partitions: list[KeptResults] = []
     heads = ((coalition, head) for coalition in core.coalitions.present() for head in own_slots(coalition))
@@ -155,7 +155,7 @@ def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
     yield partitions
 
 
-def _results_to_keep(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
+def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str) -> KeptResults:
     """The digests of one partition's results that a store has to keep, and the copies that are approved."""
     results = [
         result
@@ -176,7 +176,9 @@ def _results_to_keep(core: Core, asset: str, partition: str, realm: str) -> Kept
     return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
 
 
-def require_store_with_copies(core: Core, intent: Intent, permit: Permit, asset: str, partition: str) -> None:
+def require_store_with_copies(
+    core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
+) -> None:
     """Refuse an output that a release gives to a partner version by version, because its store is not Comity's.
 
     An adoption writes nothing, and an agent's extract is no table of a store.
@@ -200,7 +202,7 @@ def require_store_with_copies(core: Core, intent: Intent, permit: Permit, asset:
             )
 
 
-def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
+def published(core: CoalitionCore, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
     """Keep a note of a copy that a wildcard makes, and drop the note of an asset that is published by its name.
 
     Raises:
@@ -218,7 +220,7 @@ def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> 
     return governance_form(state)
 
 
-def _own_version(core: Core, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
+def _own_version(core: CoalitionCore, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
     record = core.holdings.get(actuation)
     state = record.header.governance if record is not None and record.member == core.identity.member else None
     if not is_a(record, Actuation) or state is None:

@@ -13,7 +13,7 @@ from comity.node.clearance.request import HeldVersion
 from comity.node.client.earlier_values import Earlier, Replaced, keys_compared, list_term
 from comity.node.client.forms import StepAnswer
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in, named_here
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.intents.work.replacements import (
@@ -51,7 +51,7 @@ from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 
-def realm_of_keys(core: Core, intent: VerifiedRecord[Intent]) -> str:
+def realm_of_keys(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The realm whose keys a step gets. Work that is kept `APART`, such as a dry run, uses its credential's realm."""
     credential = (
         core.holdings.get(intent.body.credential, Credential) if intent.header.realm in APART else None
@@ -68,7 +68,11 @@ class StepValues:
     """
 
     def __init__(
-        self, core: Core, intent: VerifiedRecord[Intent], answer: StepAnswer, key_of: Callable[[str], str]
+        self,
+        core: CoalitionCore,
+        intent: VerifiedRecord[Intent],
+        answer: StepAnswer,
+        key_of: Callable[[str], str],
     ) -> None:
         self._core, self._intent, self._key_of = core, intent, key_of
         self._terms = {
@@ -119,7 +123,7 @@ class StepValues:
         ]
         return Earlier(followed), warning
 
-    def of_list(self, core: Core, version: VerifiedRecord[Actuation]) -> list[Replaced]:
+    def of_list(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[Replaced]:
         """The pseudonyms that a list may have."""
         return self._replacements_in("", self._tracer.inputs([(core, version)], ()))
 
@@ -259,7 +263,7 @@ class StepValues:
                     raise Refused("table_unusable", message, 409)
 
     def _condition_state(
-        self, core: Core, version: VerifiedRecord[Actuation], condition: str, column: str
+        self, core: CoalitionCore, version: VerifiedRecord[Actuation], condition: str, column: str
     ) -> tuple[set[str], bool]:
         """How a version has met a condition, and whether the column still has real values to test it again.
 

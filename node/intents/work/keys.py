@@ -27,7 +27,7 @@ from comity.node.client.forms import StartAnswer, StartForm
 from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.bounds import upgrade_hint
@@ -82,7 +82,7 @@ def _refusing_if_unready() -> Generator[None]:
 # Outputs
 
 
-def start(core: Core, home: Home, form: StartForm, since: int | None) -> StartAnswer:
+def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -> StartAnswer:
     """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
 
     Raises:
@@ -169,7 +169,7 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
     return keys
 
 
-def _record_release(core: Core, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
+def _record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
     """Record on disk that the keys of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
     records = [
         core.identity.author.write(
@@ -187,7 +187,7 @@ def _record_release(core: Core, giving: ShareRelease, by_asset: dict[str, list[b
         raise Refused("key_refused", "the giving of the keys cannot be recorded")
 
 
-def _stand_ins(core: Core, version: Made) -> tuple[list[Made], bool]:
+def _stand_ins(core: CoalitionCore, version: Made) -> tuple[list[Made], bool]:
     """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
 
     A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
@@ -262,7 +262,7 @@ def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: st
 class KeyRequest(NamedTuple):
     """A signed request for keys, to the member that wrote the versions."""
 
-    coalition: Core
+    coalition: CoalitionCore
     writer: str
     frame: AskKeysFrame
 
@@ -275,7 +275,7 @@ class Wanted:
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
-def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
+def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> Wanted:
     """Give a permitted step the keys of its own inputs, and sign the requests for the others.
 
     Raises:
@@ -299,7 +299,7 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
             if output.group.asset in outputs
         ]
         require_attested(classes, form.recipient)
-        by_writer: defaultdict[tuple[Core, str], list[Made]] = defaultdict(list)
+        by_writer: defaultdict[tuple[CoalitionCore, str], list[Made]] = defaultdict(list)
         for origin, version in inputs_permitted(coalition, intent, classes):
             if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
                 by_writer[origin, version.member].append(version)
@@ -323,7 +323,7 @@ def for_step(core: Core, home: Home, form: KeysForm) -> Wanted:
 
 
 def _key_requests(
-    core: Core, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
+    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
 ) -> Iterator[AskKeysFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
     body, holdings, recipient = permit.body, core.holdings, form.recipient
@@ -345,7 +345,7 @@ def _key_requests(
         )
 
 
-def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
+def for_peer(core: CoalitionCore, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
     """Answer the request of another member's node. Its signatures count, and not the connection."""
     try:
         return KeysFrame(_for_partner(core, home, request))
@@ -356,7 +356,7 @@ def for_peer(core: Core, home: Home, request: AskKeysFrame) -> KeysFrame | Probl
         return ProblemFrame(exc.code, "its node cannot make the key. Its log says why")
 
 
-def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
+def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> bytes:
     """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none."""
     permit = core.holdings.get(request.permit, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
@@ -386,7 +386,7 @@ def _for_partner(core: Core, home: Home, request: AskKeysFrame) -> bytes:
     return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
-def for_check(core: Core, home: Home, form: KeysForm, worker: str) -> bytes:
+def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> bytes:
     """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
 
     Raises:

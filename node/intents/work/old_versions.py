@@ -12,7 +12,7 @@ from comity.attestation.machines.deletions import EXCHANGE, deletion, deletions
 from comity.attestation.machines.releasing import recipients
 from comity.node.client.governance_forms import DeletionAnswer, DeletionForm, OldVersion
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governs
 from comity.node.facts.versions import held_version, was_in_audit_mode
 from comity.protocol.execution import Actuation, Observation, Verification
@@ -25,11 +25,11 @@ DELETIONS_MAX: Final = 8
 MISSING_S: Final = 10.0
 """How long versions of partners are fetched at a time. The rest comes a minute later."""
 
-_WITHOUT_COPIES: Final = WeakKeyDictionary[Core, set[bytes]]()
+_WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
 """Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
 
 
-def old_versions(core: Core, place: str, after: str) -> Iterator[list[OldVersion] | None]:
+def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[OldVersion] | None]:
     """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
 
     For the exchange, these are only the versions that may have a copy whose deletion is not on record.
@@ -54,7 +54,7 @@ def old_versions(core: Core, place: str, after: str) -> Iterator[list[OldVersion
     yield page
 
 
-def last_withdrawal(core: Core) -> int:
+def last_withdrawal(core: CoalitionCore) -> int:
     """When a version last went out of date in any coalition of the node; 0 if none has."""
     reports = (
         report
@@ -65,7 +65,7 @@ def last_withdrawal(core: Core) -> int:
     return max((at for at in times if at <= core.clock.now()), default=0)
 
 
-def marked_and_missing(core: Core, present: set[bytes]) -> tuple[bytes, ...]:
+def marked_and_missing(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
     """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
     marks = (mark for mark in core.holdings.every(Observation) if mark.member != core.identity.member)
     marked = {
@@ -75,7 +75,7 @@ def marked_and_missing(core: Core, present: set[bytes]) -> tuple[bytes, ...]:
     return tuple(sorted(marked - present))
 
 
-def old_version(core: Core, version_id: bytes, place: str) -> OldVersion | None:
+def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersion | None:
     """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
 
     For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
@@ -110,7 +110,7 @@ def old_version(core: Core, version_id: bytes, place: str) -> OldVersion | None:
     )
 
 
-def _copied_to(core: Core, version: VerifiedRecord[Actuation]) -> tuple[str, ...]:
+def _copied_to(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[str, ...]:
     """The recipients in the own records of copies of a version."""
     records = ((core, version), *core.coalitions.twins(core, version))
     return tuple(
@@ -118,7 +118,7 @@ def _copied_to(core: Core, version: VerifiedRecord[Actuation]) -> tuple[str, ...
     )
 
 
-def record_deletion(core: Core, form: DeletionForm) -> DeletionAnswer:
+def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
     """Sign a deletion in each coalition that has a record of the version, unless it says nothing new.
 
     Raises:

@@ -26,7 +26,7 @@ from comity.node.client.problems import id_in_form
 from comity.node.client.value_forms import LISTED_BYTES
 from comity.node.clock import DAY_S
 from comity.node.core.aftermath import report_out_of_date
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import key_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.versions import run_behind, work_on
@@ -62,7 +62,7 @@ class _ListVersion:
     realm: str
     index: bytes
     content: bytes | None
-    record: tuple[Core, bytes] = field(compare=False)
+    record: tuple[CoalitionCore, bytes] = field(compare=False)
 
     @property
     def asset(self) -> str:
@@ -73,7 +73,7 @@ class _ListVersion:
 class _Filtered:
     """A version, or an agent's extract, to which a list was applied. `days` is the period of its permit."""
 
-    core: Core
+    core: CoalitionCore
     id: bytes
     asset: str
     days: int | None
@@ -108,7 +108,9 @@ class _Progress:
     """
 
     revocations: int = -1
-    places: defaultdict[tuple[Core, _ListVersion], set[int]] = field(default_factory=lambda: defaultdict(set))
+    places: defaultdict[tuple[CoalitionCore, _ListVersion], set[int]] = field(
+        default_factory=lambda: defaultdict(set)
+    )
     regained: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
     filtered: defaultdict[_ListUse, set[_Filtered]] = field(default_factory=lambda: defaultdict(set))
     began: dict[_ListUse, tuple[bytes, int | None]] = field(
@@ -120,7 +122,7 @@ class _Progress:
 _PROGRESS: Final = WeakKeyDictionary[object, _Progress]()
 
 
-def index_salts(core: Core, home: Home, start: str, partition: str) -> list[str]:
+def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> list[str]:
     """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
     start_id, salts = id_in_form(start, "start"), [subject_indexes.salt_of(start, partition)]
     started = None if partition else core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
@@ -132,7 +134,7 @@ def index_salts(core: Core, home: Home, start: str, partition: str) -> list[str]
     return [*(heading.salt for heading in headings if heading is not None), *salts]
 
 
-def _lists_named(core: Core, word: str) -> set[str]:
+def _lists_named(core: CoalitionCore, word: str) -> set[str]:
     """The lists in all rules, in force or not, whose text has a word."""
     texts = {
         record.body.rules for coalition in core.coalitions for record in coalition.holdings.every(Policy)
@@ -152,7 +154,7 @@ def _lists_in_rules(text: str) -> frozenset[str]:
     return frozenset(str(term.parameters.get("list")) for term in terms if term.code in LISTS)
 
 
-def end_periods(core: Core, home: Home) -> Iterator[bool | None]:
+def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
     """Fail the versions whose period has ended. Yields None while it reads, so that other work gets its turn."""
     names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
     revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
@@ -174,7 +176,7 @@ def end_periods(core: Core, home: Home) -> Iterator[bool | None]:
     yield True
 
 
-def _versions_of(core: Core, asset: str) -> Generator[None, None, list[_ListVersion]]:
+def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
     """The versions of an own list in all coalitions, the oldest first."""
     by_slot: dict[Slot, _ListVersion] = {}
     for coalition in core.coalitions:
@@ -195,7 +197,7 @@ def _versions_of(core: Core, asset: str) -> Generator[None, None, list[_ListVers
     return [by_slot[slot] for slot in sorted(by_slot)]
 
 
-def _read_filtered(core: Core, progress: _Progress, list_version: _ListVersion) -> Iterator[None]:
+def _read_filtered(core: CoalitionCore, progress: _Progress, list_version: _ListVersion) -> Iterator[None]:
     """Note the new records that name a version of a list as an input, also across a crossing."""
     for coalition in core.coalitions:
         used = (
@@ -211,7 +213,7 @@ def _read_filtered(core: Core, progress: _Progress, list_version: _ListVersion) 
             yield
 
 
-def _add_filtered(core: Core, progress: _Progress, list_version: _ListVersion, row: Filed) -> None:
+def _add_filtered(core: CoalitionCore, progress: _Progress, list_version: _ListVersion, row: Filed) -> None:
     """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
@@ -229,18 +231,18 @@ def _is_extract(version: Actuation) -> bool:
     return bool(source_of(version.asset)) or version.content.media_type == EXTRACT_TYPE
 
 
-def _is_out_of_date(core: Core, version: bytes) -> bool:
+def _is_out_of_date(core: CoalitionCore, version: bytes) -> bool:
     return out_of_date(core.holdings, version, core.clock.now())
 
 
 def _obligations_with_list(
-    core: Core, terms: Iterable[Obligation], list_version: _ListVersion
+    core: CoalitionCore, terms: Iterable[Obligation], list_version: _ListVersion
 ) -> list[Obligation]:
     lists = (term for term in terms if term.code in LISTS)
     return [term for term in lists if asset_id(core, str(term.parameters.get("list"))) == list_version.asset]
 
 
-def _obligations_in_force(core: Core, asset: str, list_version: _ListVersion) -> list[Obligation]:
+def _obligations_in_force(core: CoalitionCore, asset: str, list_version: _ListVersion) -> list[Obligation]:
     """The obligations with a list that the rules in force can put on an asset."""
     policies = (policy for coalition in core.coalitions.present() for policy in coalition.policies)
     return _obligations_with_list(
@@ -248,7 +250,7 @@ def _obligations_in_force(core: Core, asset: str, list_version: _ListVersion) ->
     )
 
 
-def _add_regained(core: Core, progress: _Progress, versions: Sequence[_ListVersion]) -> None:
+def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_ListVersion]) -> None:
     """Note the versions between a backup and its restore that partners have sent back. The list that they read is lost.
 
     They count as made under the list of the backup, if a rule in force can apply to their asset.
@@ -279,7 +281,7 @@ def _add_regained(core: Core, progress: _Progress, versions: Sequence[_ListVersi
 
 
 def _end_periods_of_list(
-    core: Core, home: Home, progress: _Progress, versions: Sequence[_ListVersion]
+    core: CoalitionCore, home: Home, progress: _Progress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
     """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
 
@@ -348,7 +350,7 @@ def _since_last_exclusion(
     return set(history)
 
 
-def _is_taken_back(core: Core, version_id: bytes) -> bool:
+def _is_taken_back(core: CoalitionCore, version_id: bytes) -> bool:
     version = core.holdings.get(version_id) if core.holdings.adverse_about({version_id}) else None
     return version is not None and bool(taken_back(core.holdings, version))
 
@@ -399,7 +401,7 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
 
 def _fail(ended: Iterable[_Filtered]) -> None:
     """Publish a failed verification of some versions, in each coalition that has a record of them."""
-    due: defaultdict[Core, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
+    due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
     for filtered in ended:
         for holder, version in _versions_behind(filtered):
             for coalition, twin in ((holder, version), *holder.coalitions.twins(holder, version)):

@@ -14,7 +14,7 @@ from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.client.value_forms import ListedValues, PermitValues, key_id
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import governance_in
@@ -33,7 +33,7 @@ from comity.protocol.verified import VerifiedRecord
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
-def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
+def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
     """The pseudonym keys and lists that a step needs to apply its permit, and the replacements in its inputs.
 
     Raises:
@@ -95,7 +95,7 @@ def _has_pseudonyms_already(values: PermitValues, answer: StepAnswer, kind: str)
     return True
 
 
-def _pseudonym_key(core: Core, home: Home, intent: VerifiedRecord[Intent], kind: str) -> bytes:
+def _pseudonym_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent], kind: str) -> bytes:
     purpose = intent.body.purpose
     key = (
         _shared_key(core, home, intent)
@@ -105,7 +105,7 @@ def _pseudonym_key(core: Core, home: Home, intent: VerifiedRecord[Intent], kind:
     return data_keys.in_realm(key, realm_of_keys(core, intent))
 
 
-def _shared_key(core: Core, home: Home, intent: VerifiedRecord[Intent]) -> bytes:
+def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent]) -> bytes:
     """The shared key for a step's purpose.
 
     The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
@@ -143,11 +143,11 @@ def _shared_key(core: Core, home: Home, intent: VerifiedRecord[Intent]) -> bytes
     return first
 
 
-def _asks_for_shared_key(core: Core) -> bool:
+def _asks_for_shared_key(core: CoalitionCore) -> bool:
     return any(_SHARES.search(bundle.policy.rules) for bundle in governance_in(core).bundles)
 
 
-def _with_predecessors(core: Core) -> Iterator[bytes]:
+def _with_predecessors(core: CoalitionCore) -> Iterator[bytes]:
     """The id of a coalition, and of those whose place it has taken."""
     yield core.coalition
     for coalition in core.coalitions.beside(core):

@@ -11,7 +11,7 @@ from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
 from comity.node.clearance.request import Request
 from comity.node.client.forms import ReadAnswer, ReadForm, TermForm
 from comity.node.client.problems import id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by, together
 from comity.node.core.heads import newest_heads, standing_heads
 from comity.node.core.reach import OUT
@@ -26,7 +26,7 @@ from comity.protocol.toml_values import date_of
 from comity.protocol.verified import VerifiedRecord
 
 
-def read(core: Core, form: ReadForm) -> ReadAnswer:
+def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
     """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
 
     Raises:
@@ -65,14 +65,14 @@ def read(core: Core, form: ReadForm) -> ReadAnswer:
 
 
 def _version_to_read(
-    core: Core, form: ReadForm, asset: str, sidecar_version: bytes | None
-) -> dict[Core, bytes]:
+    core: CoalitionCore, form: ReadForm, asset: str, sidecar_version: bytes | None
+) -> dict[CoalitionCore, bytes]:
     """The version that has to be read, by its id in each coalition that has a record of it.
 
     That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
     """
     linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
-    intents: dict[Core, VerifiedRecord[Intent]] = {}
+    intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
     for coalition, intent_id in linked:
         pursuit = coalition.requester.pursuit(intent_id)
         if pursuit is not None:
@@ -90,10 +90,10 @@ def _version_to_read(
 
 
 def _decided_on(
-    intents: Mapping[Core, VerifiedRecord[Intent]], asset: str, partition: str
-) -> dict[Core, bytes]:
+    intents: Mapping[CoalitionCore, VerifiedRecord[Intent]], asset: str, partition: str
+) -> dict[CoalitionCore, bytes]:
     """The version of an input that the intents of a step name, or that has crossed into one of them."""
-    wanted: dict[Core, bytes] = {}
+    wanted: dict[CoalitionCore, bytes] = {}
     for coalition, intent in intents.items():
         if (version_id := _input_version(coalition, intent.body, asset, partition)) is not None:
             wanted[coalition] = version_id
@@ -114,7 +114,7 @@ def _verify_bytes(
 
 
 def _compare_with_record(
-    core: Core,
+    core: CoalitionCore,
     form: ReadForm,
     digest: bytes,
     version: VerifiedRecord[Actuation],
@@ -145,7 +145,7 @@ def _compare_with_record(
 
 
 def _explain_mismatch(
-    core: Core, form: ReadForm, wanted: VerifiedRecord[Actuation], sidecar_version: bytes | None
+    core: CoalitionCore, form: ReadForm, wanted: VerifiedRecord[Actuation], sidecar_version: bytes | None
 ) -> ReadAnswer:
     """Refuse bytes that do not match the wanted version, and say why.
 
@@ -193,7 +193,7 @@ def _explain_mismatch(
     return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=put_back)
 
 
-def _is_rolled_back(core: Core, version: VerifiedRecord[Actuation]) -> bool:
+def _is_rolled_back(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
     """Whether this node's organization made a version and has rolled it back."""
     return version.member == core.identity.member and "rolled_back" in taken_back(core.holdings, version)
 
@@ -202,12 +202,12 @@ def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
     return ReadAnswer(admitted=False, causes=[TermForm(code, dict(parameters))])
 
 
-def read_in(core: Core, form: ReadForm) -> str:
+def read_in(core: CoalitionCore, form: ReadForm) -> str:
     """The realm of a read that names no intent."""
     return form.realm or usual_realm(core)
 
 
-def _input_version(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
+def _input_version(core: CoalitionCore, intent: Intent, asset: str, partition: str) -> bytes | None:
     """The actuation that the decision rested on. If there are several versions, only that one may be read."""
     inputs = intent.inputs()
     # Mostly it is the newest. A search would load the records of all partitions, for each partition.
@@ -219,7 +219,7 @@ def _input_version(core: Core, intent: Intent, asset: str, partition: str) -> by
     return None
 
 
-def _version_words(core: Core, version: VerifiedRecord[Actuation]) -> str:
+def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
     run = run_behind(core, version.body)
     step = f", step {named(run.step)}" if run.step else ""
@@ -227,7 +227,9 @@ def _version_words(core: Core, version: VerifiedRecord[Actuation]) -> str:
     return f"generation {version.body.generation}, made {date_of(version.header.at)} by {by}"
 
 
-def _whereabouts(core: Core, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]) -> str:
+def _whereabouts(
+    core: CoalitionCore, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]
+) -> str:
     """The end of the sentence that says that one version was found and another one is wanted."""
     if wanted.member != core.identity.member:
         return ""

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from comity.attestation.judgement.claims import permitted_classes, read_version
 from comity.node.clearance.request import HeldVersion
 from comity.node.client.earlier_values import OLDER_ROWS, Replaced, after, list_term, lists_met, without_lists
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import crossed_by, crossed_into, together
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.class_obligations import keyed_obligations
@@ -80,7 +80,7 @@ def restrictions_of(version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...
 
 
 def lists_applied(
-    core: Core, terms: Iterable[Obligation], read: Sequence[HeldVersion]
+    core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[HeldVersion]
 ) -> set[tuple[str, str]]:
     """The lists of some obligations with the generation that was read, each with its column."""
     generations = {version.body.asset: version.body.generation for _, version in read}
@@ -96,7 +96,7 @@ def lists_applied(
     return applied
 
 
-def obligations_of(core: Core, version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
+def obligations_of(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
     """The obligations of a version's own permit. Its restrictions also have conditions of its inputs."""
     permitted = read_version(version.body, core.holdings.get)
     if permitted is None:
@@ -126,7 +126,7 @@ def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obl
             yield Obligation(term.code, {**options, "column": column})
 
 
-def read_for(core: Core, version: VerifiedRecord[Actuation]) -> tuple[list[HeldVersion], bool]:
+def read_for(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[list[HeldVersion], bool]:
     """The versions that a version is made from, in any coalition, and whether all of them are held."""
     own = [(core, source) for source in core.holdings.get_all(version.body.inputs, Actuation)]
     crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
@@ -143,7 +143,7 @@ class StepOutput:
     columns: frozenset[str] = frozenset()
 
 
-def outputs_of(core: Core, intent_id: bytes) -> dict[str, StepOutput]:
+def outputs_of(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
     """The assets that a step makes, each with the versions that it is made from."""
     outputs: dict[str, StepOutput] = {}
     for coalition, linked_id in together(core, intent_id):
@@ -223,7 +223,7 @@ def replacements(
 class Tracer:
     """Reads the lineage of versions for one request."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: CoalitionCore) -> None:
         self._kept = _KEPT.setdefault(core.coalitions, {})
         self._partial: dict[bytes, Trace] = {}
         if len(self._kept) > TRACES_KEPT_MAX:
@@ -244,7 +244,7 @@ class Tracer:
         )
         return list(dict.fromkeys(tables))
 
-    def trace(self, core: Core, version: VerifiedRecord[Actuation]) -> Trace:
+    def trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
         """The trace of a version. If records are missing, it is cached only for this request: they may yet arrive."""
         # A table that is made from itself has a lineage that is too deep for recursion.
         pending = [((core, version), False)]
@@ -259,7 +259,7 @@ class Tracer:
                 pending += [(source, False) for source in read_for(coalition, ancestor)[0]]
         return self._kept.get(version.id) or self._partial[version.id]
 
-    def _compute_trace(self, core: Core, version: VerifiedRecord[Actuation]) -> Trace:
+    def _compute_trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
         """Combine the traces of a version's inputs with the obligations of its own permit."""
         read, is_whole = read_for(core, version)
         terms, name = obligations_of(core, version), named_here(core, version.body.asset)
@@ -335,7 +335,7 @@ def _with_extracts(
 
 
 def _lists_of_extracts(
-    core: Core, version: VerifiedRecord[Actuation], tables: Collection[str]
+    core: CoalitionCore, version: VerifiedRecord[Actuation], tables: Collection[str]
 ) -> set[str] | None:
     """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
     started, requests = core.holdings.get(version.body.start, Start), core.coalitions.agent_requests
@@ -357,7 +357,7 @@ def _lists_of_extracts(
 
 
 def _obligations_in_all_permits(
-    core: Core, intent_id: bytes, outputs: Mapping[str, StepOutput]
+    core: CoalitionCore, intent_id: bytes, outputs: Mapping[str, StepOutput]
 ) -> Iterator[tuple[str, list[Obligation]]]:
     """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
     for coalition, linked_id in together(core, intent_id):

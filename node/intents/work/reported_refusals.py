@@ -11,7 +11,7 @@ from typing import Final
 from comity.attestation.judgement.claims import causes_in, read_version
 from comity.node.client.forms import InputRead, RefusalAnswer, RefusalForm
 from comity.node.client.problems import id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import is_of_copy
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.messages.sentences import with_columns
@@ -29,7 +29,7 @@ HELD_BACK_MAX: Final = 16_384
 """Partitions whose refused recipients are remembered: more than one step makes."""
 
 
-def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+def note_everywhere(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
     """Keep a refusal for each coalition of the node, as `note` does.
 
     The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
@@ -46,12 +46,12 @@ def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> 
     )
 
 
-def _has_releases(core: Core, form: RefusalForm) -> bool:
+def _has_releases(core: CoalitionCore, form: RefusalForm) -> bool:
     versions = (core.store.versions(core.coalition, asset_id(core, asset), 0, 1) for asset in form.assets[:1])
     return any(bundle.policy.releases for bundle in core.policies) and any(versions)
 
 
-def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
     """Keep a refusal, or the failure of a step that read restricted inputs. The oldest is dropped if there are many.
 
     Args:
@@ -81,7 +81,7 @@ def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnsw
     return RefusalAnswer(now)
 
 
-def _withheld_from(core: Core, read: InputRead) -> str:
+def _withheld_from(core: CoalitionCore, read: InputRead) -> str:
     """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
     version = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
     if version is None:
@@ -105,7 +105,7 @@ def _withheld_from(core: Core, read: InputRead) -> str:
     return f"{slot} {loss}: {'; '.join(reasons)}"
 
 
-def note_held_back(core: Core, version: VerifiedRecord[Actuation], recipient: str) -> None:
+def note_held_back(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
     """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
     held_back = core.coalitions.held_back
     held_back.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
@@ -113,7 +113,7 @@ def note_held_back(core: Core, version: VerifiedRecord[Actuation], recipient: st
         del held_back[next(iter(held_back))]
 
 
-def forget_copies(core: Core, version: VerifiedRecord[Actuation], recipient: str) -> None:
+def forget_copies(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
     """Forget why partners got no copy of an asset, because they get one now."""
     core.coalitions.held_back.get((version.body.asset, version.body.partition), set()).discard(recipient)
     for coalition in core.coalitions:

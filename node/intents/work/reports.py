@@ -16,7 +16,7 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
 )
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.targets import target_of
 from comity.node.facts.versions import held_version, report_counts, revoked_by
@@ -28,7 +28,7 @@ from comity.protocol.governance import Revocation
 from comity.protocol.verified import AnyRecord, only
 
 
-def verify_version(core: Core, form: VerificationForm) -> VerificationAnswer:
+def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationAnswer:
     """Sign and publish what this organization found in a version.
 
     If a failed verification counts, the writer's node reacts to it: see `comity.node.core.aftermath`.
@@ -66,7 +66,7 @@ def verify_version(core: Core, form: VerificationForm) -> VerificationAnswer:
     )
 
 
-def checked_everywhere(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswer:
+def checked_everywhere(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
     """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
     version_id = id_in_form(form.actuation, "actuation")
     core = core.coalitions.holder(version_id, core)
@@ -76,7 +76,7 @@ def checked_everywhere(core: Core, form: CheckForm, since: int | None = None) ->
     return answer
 
 
-def checked(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswer:
+def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
     """Sign and publish the result of a check on a version.
 
     If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
@@ -112,7 +112,7 @@ def checked(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswe
 
 
 def _same_result_since(
-    core: Core, version: AnyRecord, outcome: str, parameters: Mapping[str, int | str], since: int
+    core: CoalitionCore, version: AnyRecord, outcome: str, parameters: Mapping[str, int | str], since: int
 ) -> AnyRecord | None:
     """The newest report of this node, not older than `since`, with the same result of the same check."""
     against, _ = adverse_to({version.id}, core.holdings)
@@ -127,7 +127,7 @@ def _same_result_since(
     return max(same, key=lambda report: (report.header.at, report.id), default=None)
 
 
-def _opposite_results(core: Core, version: AnyRecord, form: CheckForm) -> list[AnyRecord]:
+def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckForm) -> list[AnyRecord]:
     """The opposite results of the same check that this node has signed and not withdrawn."""
     if form.passed:
         reports, _ = adverse_to({version.id}, core.holdings)
@@ -149,12 +149,12 @@ def _opposite_results(core: Core, version: AnyRecord, form: CheckForm) -> list[A
     ]
 
 
-def _revocation(core: Core, report: AnyRecord, reason: str) -> SignedRecord:
+def _revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason=reason)
     return core.identity.author.write("revocation", body, core.clock.now(), subject=(report.id,))
 
 
-def withdraw(core: Core, record_id: bytes) -> WithdrawalAnswer:
+def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
     """Withdraw a report of this node about a version. If it is withdrawn already, the answer is the same revocation.
 
     Raises:

@@ -7,7 +7,7 @@ import binascii
 from typing import Final
 
 from comity.attestation.machines.gathering import certificate_records
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError
@@ -19,7 +19,7 @@ ITEMS_REPEATED: Final = 64
 would grow with the square of its partitions."""
 
 
-def admit_sidecar(core: Core, text: str) -> bytes | None:
+def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
     """Take the records of a sidecar (base64); they verify like any others. Returns the id that it points at.
 
     Raises:
@@ -40,7 +40,7 @@ def admit_sidecar(core: Core, text: str) -> bytes | None:
     return sidecar.actuation
 
 
-def sidecar_for(core: Core, actuation: bytes, *, own: bool = False) -> str:
+def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> str:
     """The sidecar of an actuation, in base64. It is the same whenever somebody asks.
 
     Args:
@@ -57,7 +57,7 @@ def sidecar_for(core: Core, actuation: bytes, *, own: bool = False) -> str:
     return base64.b64encode(encode(sidecar)).decode()
 
 
-def _may_omit_intent(core: Core, version: Actuation) -> bool:
+def _may_omit_intent(core: CoalitionCore, version: Actuation) -> bool:
     """Whether a version's sidecar may omit the intent, because another output's has it: see `ITEMS_REPEATED`."""
     intent = core.holdings.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()

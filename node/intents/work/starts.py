@@ -22,7 +22,7 @@ from comity.node.clearance.clearing import Cleared, clear
 from comity.node.clearance.request import HeldPermit, Request
 from comity.node.client.forms import STARTED_TOGETHER_MAX, StartAnswer, StartForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.crossed import together
 from comity.node.core.heads import standing
 from comity.node.facts.assets import asset_id
@@ -49,7 +49,7 @@ class _Beginning:
     `records` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
     """
 
-    core: Core
+    core: CoalitionCore
     permit: VerifiedRecord[Permit]
     intent: VerifiedRecord[Intent]
     asset: str
@@ -64,7 +64,7 @@ class _Beginning:
         return clear(Request("start", self.core, permits=[HeldPermit(self.core, self.intent, self.permit)]))
 
 
-def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
+def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> StartAnswer:
     """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
 
     Further partitions begin in their order, up to the first that cannot. If that partition is asked for by itself, it
@@ -100,7 +100,7 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
     return answers[0]
 
 
-def start_twin(core: Core, form: StartForm) -> None:
+def start_twin(core: CoalitionCore, form: StartForm) -> None:
     """Begin in one coalition the outputs that another one has begun.
 
     Raises:
@@ -119,7 +119,7 @@ def _common_run(deciders: decisions.Linked) -> str:
     return ""
 
 
-def _write_starts(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+def _write_starts(core: CoalitionCore, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
     """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
     answers: list[StartAnswer] = []
     written: list[SignedRecord] = []
@@ -135,7 +135,9 @@ def _write_starts(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) ->
     return replace(first, also=also)
 
 
-def _check_request(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning, list[_Ready]]:
+def _check_request(
+    core: CoalitionCore, form: StartForm, since: int | None
+) -> tuple[_Beginning, list[_Ready]]:
     """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} partitions", 422)
@@ -157,7 +159,7 @@ class _Ready:
     basis: Cleared[Literal["start"]] | bytes
 
 
-def _check_permit(core: Core, form: StartForm, since: int | None) -> _Beginning:
+def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _Beginning:
     """Check what is the same for every output of a permit."""
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     pursuit = core.requester.pursuit(intent_id)
@@ -204,7 +206,7 @@ def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) 
         raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
 
 
-def _check_partition(core: Core, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
+def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
     """Check that one partition may begin.
 
     Raises:
@@ -231,7 +233,9 @@ def _check_partition(core: Core, form: StartForm, beginning: _Beginning, partiti
     return _Ready(partition, put_back, attempt, cleared)
 
 
-def _group_neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
+def _group_neighbours(
+    core: CoalitionCore, beginning: _Beginning, ready: Sequence[_Ready]
+) -> Iterator[list[_Ready]]:
     """Divide partitions into groups that one start covers: neighbours in the intent, with the same attempt."""
     classes = beginning.intent.body.classes
     listed = sorted(
@@ -254,7 +258,7 @@ def _group_neighbours(core: Core, beginning: _Beginning, ready: Sequence[_Ready]
 
 
 def _start_group(
-    core: Core, beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
+    core: CoalitionCore, beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
 ) -> list[StartAnswer]:
     """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
 
@@ -288,7 +292,7 @@ def _start_group(
     raise Refused("attempts_used", f"all {intent.body.attempts_max} attempts of this intent are used")
 
 
-def _to_put_back(core: Core, asset: str, partition: str, realm: str) -> str:
+def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
     """The digest (hex) of the version that stands in a slot after a newer one was rolled back; otherwise empty."""
     newest = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
     stands = standing(core.holdings, newest[0]) if newest else None

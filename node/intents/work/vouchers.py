@@ -11,13 +11,13 @@ from typing import Literal
 from comity.attestation.machines.vouching import decline_of, word_on
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.request import Request
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.execution import Actuation
 from comity.protocol.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
 from comity.protocol.vouchers import ToVouch, VoucherStatement
 
 
-def voucher_request(core: Core, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
+def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
     """The request to vouch for the versions of some crossings from a coalition."""
     versions = core.holdings.get_all(
         (version_id for crossing in crossings for version_id in crossing.versions), Actuation
@@ -25,7 +25,7 @@ def voucher_request(core: Core, crossings: Iterable[ToVouch]) -> Request[Literal
     return Request("voucher", core, [(core, version) for version in versions])
 
 
-def for_carrier(core: Core, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
+def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
     """The member's word, or why it gives none. The carrier learns no reason from another coalition."""
     decline = decline_of(core.holdings, request.statement, request.crossings, core.clock.now())
     if decline is not None:

@@ -205,7 +205,7 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked() -> None:
 
 
 def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
-    from comity.node.core.core import Core
+    from comity.node.core.core import CoalitionCore
     from comity.node.core.identity import Identity
     from comity.node.core.peers import peers_from
     from manual_clock import ManualClock
@@ -214,7 +214,7 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
 
     world = World()
     north = world[NORTH]
-    core = Core(
+    core = CoalitionCore(
         Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node),
         MemoryStore(),
         ManualClock(START),

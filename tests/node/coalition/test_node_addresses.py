@@ -8,7 +8,7 @@ from comity.node.coalition.node_addresses import (
     state_addresses,
     stated_addresses,
 )
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import GovernanceChanged
 from nodes import still
 from world import NORTH, SOUTH, World
@@ -17,7 +17,7 @@ HERE, THERE = "/ip4/10.0.0.1/tcp/4001", "/dns4/node.example/tcp/4001"
 NODE = f"spiffe://{NORTH}/node/n1"
 
 
-def tell(north: Core, south: Core) -> dict[str, tuple[str, ...]]:
+def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...]]:
     """Give all that one node holds to another, and return the addresses that it learns."""
     south.admit(record.record for record in north.holdings.state)
     return stated_addresses(south)

@@ -17,7 +17,7 @@ from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.founding import certify
 from comity.node.core import service
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.home.home import Home
 from comity.node.signing.hand import now
 from comity.protocol.errors import StoreError
@@ -122,7 +122,7 @@ def test_a_coalition_that_fails_is_closed(
     north, _ = clinic_and_institute(here)
     store = Home(north.home).coalitions()[1].store
 
-    def maintain(core: Core) -> None:
+    def maintain(core: CoalitionCore) -> None:
         # A call of one coalition can meet the store of another.
         if core.identity.member == NORTH and not core.coalitions.out and (core.name == "home") == is_store:
             raise StoreError(f"store {store}: disk I/O error") if is_store else KeyError("a defect")
@@ -133,7 +133,7 @@ def test_a_coalition_that_fails_is_closed(
         except NodeError:
             return False
 
-    monkeypatch.setattr(Core, "maintain", maintain)
+    monkeypatch.setattr(CoalitionCore, "maintain", maintain)
     eventually(is_out)
     assert "study decides on" in refusal(north, "released")
     assert north.step("secret_patients").outcome == "execute"

@@ -10,7 +10,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.aftermath import MARKS_MAX, against
 from comity.node.core import unsettled
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Content, Metering, Observation
 from comity.protocol.governance import Revocation
@@ -52,7 +52,7 @@ def version(
     return writer.node.write("actuation", body, START, outcome="promoted", governance=governed)
 
 
-def used(world: World, count: int) -> tuple[Core, SignedRecord, list[SignedRecord]]:
+def used(world: World, count: int) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
     """Clinic North's node, a version of Clinic South's, and what was made from it, of which both own a part."""
     south, core = world[SOUTH], still(world, NORTH)
     source = version(south, "", owners=(SOUTH,))
@@ -62,7 +62,7 @@ def used(world: World, count: int) -> tuple[Core, SignedRecord, list[SignedRecor
     return core, source, made
 
 
-def settle(core: Core) -> int:
+def settle(core: CoalitionCore) -> int:
     """Say all that follows. Returns in how many turns."""
     turns = 0
     while core.unsettled:
@@ -71,7 +71,7 @@ def settle(core: Core) -> int:
     return turns
 
 
-def said_by(core: Core, member: str) -> int:
+def said_by(core: CoalitionCore, member: str) -> int:
     held = core.holdings.state
     return sum(r.member == member for kind in ("observation", "revocation") for r in held.of_kind(kind))
 

@@ -16,7 +16,7 @@ from comity.attestation.machines.succession import BALLOT_S, DRAFT_BYTES_PER_MEM
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
 from comity.node.core.choosing import SILENCE_S
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
@@ -46,10 +46,10 @@ class Town:
         self.cores = {name: self.core(name) for name in members}
         self.down: set[str] = set()
 
-    def core(self, name: str) -> Core:
+    def core(self, name: str) -> CoalitionCore:
         identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         epochs = [self.world.genesis, *reversed(self.stores[name].of_kind("epoch"))]
-        core = Core(identity, self.stores[name], self.clock, ENGINES, epochs, catches_up=True)
+        core = CoalitionCore(identity, self.stores[name], self.clock, ENGINES, epochs, catches_up=True)
         core.admit(self.world.common)
         return core
 

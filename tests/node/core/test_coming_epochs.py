@@ -12,7 +12,7 @@ import trio.testing
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake
 from comity.node.store.queries import Store
@@ -41,18 +41,18 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 
 def core_of(
     world: World, name: str, store: Store, clock: ManualClock, epochs: tuple[SignedRecord, ...] = ()
-) -> Core:
+) -> CoalitionCore:
     identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
-    core = Core(identity, store, clock, ENGINES, epochs or (world.genesis,))
+    core = CoalitionCore(identity, store, clock, ENGINES, epochs or (world.genesis,))
     core.admit(world.common)
     return core
 
 
-def wakes(core: Core) -> list[float]:
+def wakes(core: CoalitionCore) -> list[float]:
     return [item.at for item in core.drain() if isinstance(item, Wake)]
 
 
-def answered(core: Core, request: bytes) -> Answer:
+def answered(core: CoalitionCore, request: bytes) -> Answer:
     data = answer_peer(core, request)
     assert isinstance(data, bytes)
     return decode_answer(data)
@@ -300,7 +300,7 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
     assert core.holdings.get(anew.id).body.t > START
 
 
-def asks(core: Core) -> list[SignedRecord]:
+def asks(core: CoalitionCore) -> list[SignedRecord]:
     return [item.ask for item in core.drain() if isinstance(item, OutgoingAsk)]
 
 

@@ -12,7 +12,7 @@ from comity.attestation.logs.origins import cosigner, origin_of
 from comity.attestation.logs.tree import node_hash
 from comity.attestation.logs.witness import AddCheckpoint, parse_request
 from comity.node.clock import DAY_S, HOUR_S
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import LOGS_MAX, answer_cosign, certificates, proofs_of_two_histories, seen
 from comity.node.core.identity import Identity
 from comity.node.core.own_log import Reply
@@ -39,7 +39,9 @@ def log_of(world: World, member: str, anew: int = 0) -> str:
     return origin_of(member, world.genesis.id, world[member].node.signer.public, anew)
 
 
-def show(witness: Core, world: World, leaves: list[bytes], old: int = 0, anew: int = 0, by: str = A) -> bool:
+def show(
+    witness: CoalitionCore, world: World, leaves: list[bytes], old: int = 0, anew: int = 0, by: str = A
+) -> bool:
     """Whether a witness cosigns some leaves."""
     frame = shown(world[by].node, log_of(world, by, anew), leaves, old)
     return bool(answer_cosign(witness, frame, node_of(by)).line)
@@ -110,14 +112,14 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
 # The node whose log it is
 
 
-def begun(world: World, store: Store, clock: ManualClock) -> Core:
-    core = Core(Identity(A, node_of(A), world[A].node), store, clock, ENGINES, (world.genesis,))
+def begun(world: World, store: Store, clock: ManualClock) -> CoalitionCore:
+    core = CoalitionCore(Identity(A, node_of(A), world[A].node), store, clock, ENGINES, (world.genesis,))
     core.admit(world.common)
     core.log.begin(certificates(core, node_of(A)))
     return core
 
 
-def take(core: Core, witness: str, *, ahead_s: int = 0, before: bytes = b"") -> None:
+def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes = b"") -> None:
     """Give a node a cosignature on its newest checkpoint. The witness takes `before` for a part of the text."""
     request, _ = core.log.request_for(witness)
     text = (request.note + before).decode().removesuffix("\n") if before else parse_note(request.note).text

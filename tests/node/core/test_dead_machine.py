@@ -15,7 +15,7 @@ import pytest
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.protocol.envelope import SignedRecord
@@ -60,7 +60,7 @@ def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thor
 def service_on(world: World, store: MortalStore) -> Service:
     """A node whose clock is behind: by that clock, it started before it was asked."""
     identity = Identity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
-    core = Core(identity, store, Clock([START], START - 60), ENGINES, (world.genesis,))
+    core = CoalitionCore(identity, store, Clock([START], START - 60), ENGINES, (world.genesis,))
     core.admit(world.common)
     return Service(core, Inline())
 

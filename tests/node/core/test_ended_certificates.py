@@ -11,7 +11,7 @@ from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.founding import certify
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.home.home import Home
 from comity.protocol.frames import (
@@ -80,7 +80,7 @@ def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> No
     world = World()
     north = world[NORTH]
     identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
-    core = Core(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
+    core = CoalitionCore(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
 
     def answered(request: Request) -> Answer:
         data = answer_peer(core, encode_frame(request), only_feed=True)

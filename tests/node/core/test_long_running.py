@@ -16,7 +16,7 @@ from comity.attestation.machines.requester_events import Declined, NewsArrived, 
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.core import UNUSED_S, Core
+from comity.node.core.core import UNUSED_S, CoalitionCore
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import filing as steps
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
@@ -65,7 +65,7 @@ def calls(function: Callable[[], object]) -> int:
     return count
 
 
-def news(core: Core) -> None:
+def news(core: CoalitionCore) -> None:
     core.request(NewsArrived())
     core.tick()
 
@@ -194,17 +194,17 @@ async def file(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     return await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
 
 
-def asked(core: Core, answer: StepAnswer) -> Pursuit:
+def asked(core: CoalitionCore, answer: StepAnswer) -> Pursuit:
     pursuit = core.requester.pursuit(bytes.fromhex(answer.intent))
     assert pursuit is not None
     return pursuit
 
 
-def standing(core: Core, answer: StepAnswer) -> str:
+def standing(core: CoalitionCore, answer: StepAnswer) -> str:
     return asked(core, answer).standing
 
 
-def no_of(member: Organization, core: Core, answer: StepAnswer) -> VoteArrived:
+def no_of(member: Organization, core: CoalitionCore, answer: StepAnswer) -> VoteArrived:
     """A vote against what everybody else permits."""
     pursuit = asked(core, answer)
     ask = pursuit.last_ask()

@@ -10,7 +10,7 @@ import trio
 
 from comity import __version__
 from comity.node.core.answering import answer_peer
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import (
     MARGIN_S,
     WINDOW_S,
@@ -100,7 +100,7 @@ async def test_a_restored_node_gets_its_own_decisions_back(
         nursery.cancel_scope.cancel()
 
 
-def regained(north: Core, south: Core) -> list[bytes]:
+def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
     """Everything that north's node gets from south's."""
     found = list[bytes]()
     north.node_versions["peer"] = "1"

@@ -17,7 +17,7 @@ from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepA
 from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import in_frames
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.facts import versions
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
@@ -67,7 +67,7 @@ async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer
     return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
-def second_vote(core: Core, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
+def second_vote(core: CoalitionCore, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
     """Another vote of a member, on an ask that it has voted on."""
     pursuit = core.requester.pursuit(bytes.fromhex(answer.intent))
     assert pursuit is not None

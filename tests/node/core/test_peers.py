@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.gossip.transport import PEERS_MAX, check_peers
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.protocol.envelope import SignedRecord
@@ -26,9 +26,9 @@ def transport_key(member: str) -> bytes:
     return sha256(f"transport {member}".encode())
 
 
-def north_knows(world: World, *records: SignedRecord) -> Core:
+def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
     identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
-    core = Core(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
+    core = CoalitionCore(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
     core.admit([*world.common, *records])
     return core
 

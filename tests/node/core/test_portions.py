@@ -12,7 +12,7 @@ import trio.testing
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import PORTION_RECORDS_MAX
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.pulling import close_page, read_up_to
 from comity.node.core.service import Service
@@ -52,7 +52,7 @@ class CountingStore(MemoryStore):
         return super().batch(durable=durable)
 
 
-class Counted(Core):
+class Counted(CoalitionCore):
     """North's machines; they remember how many records were admitted in each call."""
 
     def __init__(self, world: World) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.selections import Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.notify.watch import NEWEST, stamp
 from comity.node.page import views as page_views
 from comity.node.views import listings, lists
@@ -33,7 +33,7 @@ def revocation(author: Organization, text: str, at: int = START) -> SignedRecord
     return author.owner.write("revocation", body, at, subject=(sha256(text.encode()),))
 
 
-def flooded() -> tuple[World, Core, list[SignedRecord]]:
+def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
     """Clinic North's node, which holds much of Clinic South, and three records of each kind of its own."""
     world = World(FOUR)
     core = still(world, NORTH)

@@ -12,7 +12,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.releasing import release
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.maintenance.pruning import Plan, carry_out, open_store, plan
 from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
@@ -61,7 +61,7 @@ class Past:
             versions.append(north.actuate(permit_of(self.world, intent)))
         return versions
 
-    def bundles(self, core: Core) -> list[bytes]:
+    def bundles(self, core: CoalitionCore) -> list[bytes]:
         """The proofs of what has to stay: the newest version of each asset, and the version before."""
         kept = (*self.chained, *self.fresh[-2:])
         return [export_bundle((made.id,), core.holdings).encoded() for made in kept]

@@ -8,7 +8,7 @@ import pytest
 import trio.testing
 from msgspec.structs import replace
 
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.page import decision_days
 from comity.node.page.decision_days import DecisionDays
 from comity.node.store.rows import DAY_S
@@ -19,7 +19,7 @@ from stepping import step, submit
 from world import NORTH, World
 
 
-def told(days: DecisionDays, core: Core) -> list[tuple[int, int]]:
+def told(days: DecisionDays, core: CoalitionCore) -> list[tuple[int, int]]:
     """The permits, and those for a part, of the days that have any. The oldest day is the first."""
     for _ in days.read(core):
         pass

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.machines.releasing import release
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.page import overview
 from comity.node.page.overview import Overview
 from comity.node.store.rows import DAY_S
@@ -19,7 +19,7 @@ from stories import crossing, permit_of, released, share
 from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 
 
-def shown(first: Overview, core: Core, world: World, *members: str) -> Any:
+def shown(first: Overview, core: CoalitionCore, world: World, *members: str) -> Any:
     """The answer, after the core has got the records of some members."""
     for name in members:
         assert not core.admit([each.record for each in world[name].holdings._execution.values()]).rejected

@@ -13,7 +13,7 @@ from api_calls import make, released, solo, step, submit
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
 from comity.node.client.selections import Listed, Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.views import listings, lists
 from comity.node.views.listings import LISTED_MAX, Filter, page_of_records
 from comity.protocol.envelope import SignedRecord
@@ -52,7 +52,7 @@ def revocation(author: Organization, number: int, at: int) -> SignedRecord:
     )
 
 
-def read_to_end(core: Core, wanted: Selection) -> list[str]:
+def read_to_end(core: CoalitionCore, wanted: Selection) -> list[str]:
     """The decisions of all pages from a selection on."""
     page = lists.decisions(core, wanted)
     found = [row["decision"] for row in page.rows]
@@ -138,7 +138,7 @@ def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
     assert lists.decisions(core, Selection(data_class="plain")).rows == []
 
 
-def of_both_kinds(core: Core, wanted: Selection) -> Listed:
+def of_both_kinds(core: CoalitionCore, wanted: Selection) -> Listed:
     """A list of records of two kinds, as that of decisions is."""
 
     def row(record: SignedRecord) -> object:
@@ -149,7 +149,7 @@ def of_both_kinds(core: Core, wanted: Selection) -> Listed:
 
 @pytest.mark.parametrize("entries", [of_both_kinds, lists.revocations])
 def test_all_pages_together_have_every_entry_of_each_member_once(
-    entries: Callable[[Core, Selection], Listed], monkeypatch: pytest.MonkeyPatch
+    entries: Callable[[CoalitionCore, Selection], Listed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first page goes further back for a member that published nothing for long."""
     monkeypatch.setattr(listings, "LISTED_MAX", 20)

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from comity.node.cli.provenance import lineage as cli_lineage
 from comity.node.client.selections import Selection
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.views import lineage as ancestry
 from comity.node.views import lists
 from nodes import RunningNode, running
@@ -45,7 +45,7 @@ async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
     return [record.id for record in records]
 
 
-def text_of(core: Core, target: bytes) -> str:
+def text_of(core: CoalitionCore, target: bytes) -> str:
     out = io.StringIO()
     cli_lineage.say_lineage(Console(file=out, width=200), ancestry.lineage(core, target))
     return out.getvalue()

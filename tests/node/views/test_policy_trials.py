@@ -15,7 +15,7 @@ from comity.node.client.governance_forms import (
     OutdatedAsset,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.core import Core
+from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import OutgoingAsk
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.authorities import Defaults
@@ -42,7 +42,7 @@ def draft(policy: Policy) -> DraftForm:
     return DraftForm([base64.b64encode(encode(policy)).decode()])
 
 
-def decide(core: Core, world: World, output: str) -> None:
+def decide(core: CoalitionCore, world: World, output: str) -> None:
     """A step that this organization decides alone."""
     credential = world[NORTH].credentials["automation/main"][1].id
     form = StepForm("dagster", "run", output, "job", DIGEST, outputs=[OutputForm(output)], context=CONTEXT)
@@ -53,7 +53,7 @@ def decide(core: Core, world: World, output: str) -> None:
     core.drain()
 
 
-def all_pages(core: Core, policy: Policy, since: int = 0) -> list[DecisionTrialAnswer]:
+def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[DecisionTrialAnswer]:
     pages = [try_decisions(core, DecisionTrialForm(draft(policy), since))]
     while pages[-1].next:
         pages.append(try_decisions(core, DecisionTrialForm(draft(policy), since, pages[-1].next)))
@@ -111,7 +111,9 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
     core = still(world, NORTH)
     decide(core, world, "plain/a")
 
-    def foreseen(judging: Core, *columns: ColumnClass) -> list[tuple[str, str, list[str], list[str]]]:
+    def foreseen(
+        judging: CoalitionCore, *columns: ColumnClass
+    ) -> list[tuple[str, str, list[str], list[str]]]:
         policy = policy_body(STRICT, assets=(AssetRule("*/plain/**", "plain", columns=columns),))
         (page, _) = all_pages(judging, policy)
         assert page.unjudged == []
