@@ -41,7 +41,7 @@ from comity.steps.node_access.governed_assets import GovernedAssets, read_govern
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.names import any_case
+from comity.steps.permits.column_names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
 from comity.steps.storage.port import UNBOUND, FileError, Measured, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError

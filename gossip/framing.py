@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-from comity.protocol.encoding import decode_value, pack
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import FRAME_BYTES_MAX, INT_MAX
+from comity.protocol.writing.encoding import decode_value, pack
 
 FRAME_VERSION: Final = 1
 LENGTH_BYTES: Final = 4

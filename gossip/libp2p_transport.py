@@ -58,7 +58,7 @@ from comity.gossip.transport import (
     check_peers,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
-from comity.protocol.identifiers import DIGEST_BYTES
+from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
 """Streams that name no coalition. Nodes of earlier releases know only these."""

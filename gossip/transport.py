@@ -17,8 +17,8 @@ import msgspec
 import trio
 
 from comity.protocol.errors import ConfigError, TransportError
-from comity.protocol.identifiers import SpiffeId
 from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX
+from comity.protocol.writing.identifiers import SpiffeId
 
 PeerName: TypeAlias = str
 """A node's name, e.g. `spiffe://clinic-north.example/node/n1`."""

@@ -17,23 +17,23 @@ import trio
 
 from comity.attestation.machines.carrying import Carrier, Collection, Looked
 from comity.attestation.machines.held_vouchers import standing_vouchers
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.machines.requester_events import AskAgain
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
-from comity.node.core.answering import answer_peer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import own_heads
+from comity.node.core.peer_requests import answer_peer
 from comity.node.core.service import PULL_TIMEOUT_S, Service
 from comity.node.core.vouching import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
 from comity.node.intents.work.vouchers import voucher_request
 from comity.node.messages.terms import cause_form
 from comity.node.store.rows import DAY_S
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.deciding.vouchers import ToVouch
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.frames import AskVoucherFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import AskVoucherFrame, ProblemFrame, decode_answer, encode_frame
 from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
-from comity.protocol.outcome import Cause
-from comity.protocol.vouchers import ToVouch
 
 log = structlog.get_logger("comity.node")
 

@@ -17,9 +17,9 @@ from comity.attestation.machines.holdings import Admission
 from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.covered_asset_notes import ReachKeeper, reach_of
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
-from comity.node.coalition.reach_notes import ReachKeeper, reach_of
 from comity.node.core.coalitions import set_back
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
@@ -33,21 +33,21 @@ from comity.node.home.restores import follow_restores, read_restores, renewing
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.intents.work import keys, vouchers
 from comity.node.maintenance.audit_mode import SignedAuditMode
+from comity.node.maintenance.disk_set_back import is_set_back, note_set_back
 from comity.node.maintenance.kept_proposals import resume_proposals
-from comity.node.maintenance.set_back import is_set_back, note_set_back
 from comity.node.store.notes import Loss
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
-from comity.protocol.execution import Actuation
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.records import decode_body
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import only
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import only
 
 log = structlog.get_logger("comity.node")
 

@@ -27,19 +27,19 @@ from comity.node.api.period_ends import end_periods_within
 from comity.node.api.socket_server import serve_on_socket
 from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
+from comity.node.coalition.covered_asset_notes import reach_of, write_note
 from comity.node.coalition.invitations import Hosting, Invitations
-from comity.node.coalition.reach_notes import reach_of, write_note
 from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import Reach
 from comity.node.core.gossiping import Gossiping
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import Attendance
-from comity.node.core.reach import Reach
 from comity.node.core.service import Service
 from comity.node.core.witnessing import Witnessing
 from comity.node.core.worker import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
-from comity.node.maintenance.twins import repair_twins
+from comity.node.maintenance.coalition_store_repair import repair_twins
 from comity.node.notify.watch import Watch
 from comity.node.opening import (
     HomeContents,

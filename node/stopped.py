@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.reach_notes import reach_of
+from comity.node.coalition.covered_asset_notes import reach_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import write_control
 from comity.node.home.home import Home

@@ -19,9 +19,9 @@ from comity.node.coalition.node_addresses import joined_addresses, state_address
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
-from comity.node.intents.runs.holding import withdraw_overtaken
-from comity.node.intents.runs.observing import note_alive
-from comity.node.intents.work.old_versions import MISSING_S, last_withdrawal, marked_and_missing
+from comity.node.intents.runs.audit_mode import note_alive
+from comity.node.intents.runs.holding_runs import withdraw_overtaken
+from comity.node.intents.work.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
@@ -30,7 +30,7 @@ from comity.node.store.rows import DAY_S
 from comity.node.telemetry.watched_transport import RunningTransport
 from comity.node.views.node_state import governed
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import member_of
+from comity.protocol.writing.identifiers import member_of
 
 log = structlog.get_logger("comity.node")
 

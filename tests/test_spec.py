@@ -23,10 +23,10 @@ from comity.attestation.machines.holdings import Holdings
 from comity.gossip import framing
 from comity.node.cli.app import app
 from comity.protocol import limits
-from comity.protocol.execution import Intent, Permit
-from comity.protocol.frames import FeedFrame, encode_frame
-from comity.protocol.kinds import KINDS
-from comity.protocol.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.exchange.frames import FeedFrame, encode_frame
+from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.writing.kinds import KINDS
 from stories import Pooled
 from world import INSTITUTE, NORTH
 

@@ -15,13 +15,13 @@ from typing import TypeAlias
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, defer, refuse, short
 from comity.attestation.authority.signing import key_id
-from comity.protocol.execution import Intent, ItemClass, LaunchTicket
-from comity.protocol.governance import Credential, Taxonomy
-from comity.protocol.identifiers import pattern_matches, pattern_within
+from comity.protocol.bodies.execution import Intent, ItemClass, LaunchTicket
+from comity.protocol.bodies.governance import Credential, Taxonomy
+from comity.protocol.bodies.outcome import Need
+from comity.protocol.deciding.launch_tickets import ticket_named
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.outcome import Need
-from comity.protocol.tickets import ticket_named
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.writing.identifiers import pattern_matches, pattern_within
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Relied: TypeAlias = Mapping[bytes, AnyRecord]
 

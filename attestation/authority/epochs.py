@@ -18,12 +18,12 @@ from typing import Final, Literal
 
 from comity.attestation.authority.signing import SUITES, holder_key_problem, key_id, key_problem
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
-from comity.protocol.envelope import SignedRecord, assemble, decode_record
+from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Commit, Epoch, Member, Prepare, PublicKey
 from comity.protocol.limits import INT_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, assemble, decode_record
+from comity.protocol.writing.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
 """The field of an epoch that every reader has to know: an older one would wait for a unanimous successor."""

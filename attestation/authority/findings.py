@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from comity.protocol.execution import Actuation
-from comity.protocol.outcome import Cause, Extent, Mode, Need, Outcome, Parameter, normal, union
-from comity.protocol.verified import AnyRecord
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Outcome, Parameter, normal, union
+from comity.protocol.writing.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 import nacl.bindings
 import nacl.exceptions
 
-from comity.protocol.envelope import (
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ConfigError, VerificationError
+from comity.protocol.writing.envelope import (
     PAYLOAD_TYPE,
     Header,
     Signature,
@@ -24,9 +26,7 @@ from comity.protocol.envelope import (
     pre_authentication_encoding,
     seal_header,
 )
-from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.governance import PublicKey
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey

@@ -13,19 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.signing import holder_key_problem, key_id, verify_signature
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.contradictions import RULES, contradict, contradicting
-from comity.protocol.encoding import Form
-from comity.protocol.envelope import (
-    PAYLOAD_TYPE,
-    Header,
-    Signature,
-    SignedRecord,
-    decode_record,
-    pre_authentication_encoding,
-)
-from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import (
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import RULES, contradict, contradicting
+from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Commit,
     Credential,
@@ -36,12 +26,22 @@ from comity.protocol.governance import (
     Prepare,
     PublicKey,
 )
-from comity.protocol.identifiers import member_of
-from comity.protocol.kinds import KINDS
+from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.spelling import with_article
-from comity.protocol.verified import AnyRecord, Role, VerifiedRecord
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.envelope import (
+    PAYLOAD_TYPE,
+    Header,
+    Signature,
+    SignedRecord,
+    decode_record,
+    pre_authentication_encoding,
+)
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.kinds import KINDS
+from comity.protocol.writing.spelling import with_article
+from comity.protocol.writing.verified import AnyRecord, Role, VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,12 +16,12 @@ from typing import Final
 from comity.attestation.bundles.offline import case_of, read_unpinned
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
+from comity.protocol.bodies.execution import Vote
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Vote
-from comity.protocol.identifiers import sha256
-from comity.protocol.verified import only
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import only
 
 NEWEST: Final = max(Edition)
 _RELEASED: Final = {

@@ -10,11 +10,11 @@ from itertools import pairwise
 
 from comity.attestation.authority.epochs import commits_of
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.bundle import Bundle, close, governing_bodies
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Vote
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Vote
-from comity.protocol.verified import AnyRecord
+from comity.protocol.exchange.bundle import Bundle, close, governing_bodies
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord
 
 
 def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:

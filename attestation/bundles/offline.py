@@ -33,18 +33,18 @@ from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
 from comity.attestation.machines.holdings import Holdings, require_rules
 from comity.attestation.machines.voter import vote_body
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.bundle import Bundle, decode_bundle
-from comity.protocol.contradictions import Slot, accused_by, slot_of
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import Form, encode
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import Slot, accused_by, slot_of
+from comity.protocol.bodies.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.relied_records import relied_on
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import member_of
-from comity.protocol.relied import relied_on
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.exchange.bundle import Bundle, decode_bundle
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Told: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""

@@ -12,11 +12,11 @@ import msgspec
 
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.protocol.bundle import decode_bundle
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.governance import Epoch, Policy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Actuation, Intent, Permit
-from comity.protocol.governance import Epoch, Policy
+from comity.protocol.exchange.bundle import decode_bundle
 from comity.protocol.pooling.figures import Answer
 from comity.protocol.pooling.files import FiguresFile, Proof
 from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
@@ -30,7 +30,7 @@ from comity.protocol.pooling.records import (
     terms_digest,
 )
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.records import B, DecodedRecord, decoded
+from comity.protocol.writing.body_decoding import B, DecodedRecord, decoded
 
 
 @dataclass(frozen=True, slots=True)

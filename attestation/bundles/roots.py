@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Final
 
-from comity.protocol.encoding import Form, encode
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import Epoch
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.governance import Epoch
-from comity.protocol.identifiers import Digest, Natural, ShortText, Timestamp, sha256
 from comity.protocol.limits import ROOTS_BYTES_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.toml_document import ROOTS, Written, parse_toml
-from comity.protocol.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import Digest, Natural, ShortText, Timestamp, sha256
+from comity.protocol.writing.toml_document import ROOTS, Written, parse_toml
+from comity.protocol.writing.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
 
 FINGERPRINT_DIGITS: Final = 64
 FINGERPRINT_DIGITS_MIN: Final = 32

@@ -14,11 +14,20 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.evidence import reading
-from comity.attestation.evidence.reading import BITS, INTEGER, SEQUENCE, dotted, inside, item_at, items, shown
+from comity.attestation.evidence import byte_readers
+from comity.attestation.evidence.byte_readers import (
+    BITS,
+    INTEGER,
+    SEQUENCE,
+    dotted,
+    inside,
+    item_at,
+    items,
+    shown,
+)
 from comity.attestation.evidence.signatures import EcKey, Key, RsaKey
 from comity.attestation.evidence.verdict import UnsoundError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 _CURVES: Final = {"1.2.840.10045.3.1.7": 256, "1.3.132.0.34": 384, "1.3.132.0.35": 521}
 _ECDSA: Final = {"1.2.840.10045.4.3.2": 256, "1.2.840.10045.4.3.3": 384, "1.2.840.10045.4.3.4": 512}
@@ -78,7 +87,7 @@ class Certificate(Signed):
             usage = self.extensions.get("2.5.29.15")
             may_sign = usage is None or bool(inside(usage, BITS)[1] & 4)
             fits = all(below <= int.from_bytes(most.body) for most in limit)
-            return authority.tag == reading.BOOLEAN and any(authority.body) and may_sign and fits
+            return authority.tag == byte_readers.BOOLEAN and any(authority.body) and may_sign and fits
         return False
 
 
@@ -105,7 +114,7 @@ def name_text(name: bytes) -> tuple[tuple[bytes, ...], ...]:
     return ((name,),)
 
 
-def _attribute_text(attribute: reading.Item) -> bytes:
+def _attribute_text(attribute: byte_readers.Item) -> bytes:
     kind, value = items(attribute.body)
     return kind.whole + (
         b"\0" + b" ".join(value.body.lower().split()) if value.tag in _TEXTS else value.whole
@@ -117,7 +126,7 @@ def named(name: bytes) -> str:
     return shown(common_name(name))
 
 
-def _seconds(time: reading.Item) -> int:
+def _seconds(time: byte_readers.Item) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
     if not _TIME.fullmatch(text := century + time.body):
         raise UnsoundError("form", "A time in a certificate is malformed.")
@@ -144,7 +153,9 @@ def _signed(der: bytes) -> Certificate | RevocationList:
     _, serial, _, issuer, validity, subject, info, *rest = parts
     listed = items(inside(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
     pairs = [items(extension.body) for extension in listed]
-    extensions = {dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == reading.OCTETS}
+    extensions = {
+        dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
+    }
     if len(extensions) != len(pairs):
         raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
     first, last = map(_seconds, items(validity.body))

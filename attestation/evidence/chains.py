@@ -16,7 +16,7 @@ from typing import Final
 from comity.attestation.evidence.certificates import Certificate, Pool, Signed, name_text, named
 from comity.attestation.evidence.signatures import Key
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
 
 AUTHORITIES_MAX: Final = 8
 """Authorities between a leaf and its root. Intel's TPMs have five."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from hashlib import sha384
 from typing import Final
 
-from comity.attestation.evidence.reading import Cursor
+from comity.attestation.evidence.byte_readers import Cursor
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
 _NO_ACTION, _SHA384 = 3, 0x0C

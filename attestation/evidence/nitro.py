@@ -9,12 +9,12 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
 from comity.attestation.evidence.certificates import Pool, certificates_in
 from comity.attestation.evidence.chains import Walk
-from comity.attestation.evidence.reading import Cursor, compare_nonce
 from comity.attestation.evidence.signatures import signs
 from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
-from comity.protocol.evidence import Quoted
+from comity.protocol.deciding.evidence import Quoted
 
 ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
 AGE_MAX: Final = 3 * 3600

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
 from comity.attestation.evidence.certificates import Certificate, Pool, common_name
 from comity.attestation.evidence.chains import Chain, Walk
-from comity.attestation.evidence.reading import Cursor, compare_nonce
 from comity.attestation.evidence.signatures import EcKey
 from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
-from comity.protocol.evidence import Quoted
+from comity.protocol.deciding.evidence import Quoted
 
 ROOTS: Final = {
     bytes.fromhex("9f056bee44377e29308cb5ffa895bdfb62d18881fa6bed8d6f075b0204089cb9"): "milan",

@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.evidence import event_log, tdx_collateral
+from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
 from comity.attestation.evidence.certificates import Pool, certificates_in
 from comity.attestation.evidence.chains import Walk
-from comity.attestation.evidence.reading import Cursor, compare_nonce
 from comity.attestation.evidence.signatures import EcKey, signs
 from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
-from comity.protocol.evidence import Quoted
-from comity.protocol.identifiers import sha256
+from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.writing.identifiers import sha256
 
 ROOTS: Final = (bytes.fromhex("a0af031289f5d5d4132f9186068a7fc13628633ba235777472e29b6b6c67a49e"),)
 ENCLAVE_SIGNER: Final = bytes.fromhex("dc9e2a7c6f948f17474e34a7fc43ed030f7c1563f1babddf6340c82e0e54a8c5")

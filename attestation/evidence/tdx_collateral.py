@@ -16,9 +16,9 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec.json import decode
 
+from comity.attestation.evidence.byte_readers import dotted, inside, items, shown
 from comity.attestation.evidence.certificates import Certificate, common_name
 from comity.attestation.evidence.chains import Chain, Walk
-from comity.attestation.evidence.reading import dotted, inside, items, shown
 from comity.attestation.evidence.signatures import Key, signs
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 

@@ -9,13 +9,13 @@ import hashlib
 import re
 from typing import Final, NamedTuple
 
+from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
 from comity.attestation.evidence.certificates import Certificate, Pool, certificates_in, named
 from comity.attestation.evidence.chains import Walk
-from comity.attestation.evidence.reading import Cursor, compare_nonce
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
-from comity.protocol.evidence import PCRS, Quoted
-from comity.protocol.identifiers import sha256
+from comity.protocol.deciding.evidence import PCRS, Quoted
+from comity.protocol.writing.identifiers import sha256
 
 MAGIC: Final = b"\xffTCG"
 

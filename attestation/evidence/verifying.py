@@ -6,8 +6,8 @@ from importlib import import_module
 from typing import Final
 
 from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
-from comity.protocol.editions import Edition
-from comity.protocol.evidence import Hardware, Quoted
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import Hardware, Quoted
 
 _MODULES: Final = {"tpm2": "tpm", "snp": "snp", "snp_vtpm": "azure", "tdx": "tdx", "nitro": "nitro"}
 _FIRMWARE_ALONE: Final = (

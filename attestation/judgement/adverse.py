@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from comity.attestation.authority.findings import Finding, refuse, short, version_named
-from comity.attestation.authority.recognised import is_replaced_by
+from comity.attestation.authority.recognised_coalitions import is_replaced_by
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.judgement.reporting_rights import (
@@ -28,19 +28,19 @@ from comity.attestation.judgement.reporting_rights import (
     may_report,
     way_up,
 )
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.contradictions import slot_of
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Ask, Intent, Observation, Verification
-from comity.protocol.governance import Credential, OwnerPolicy, Suspension
-from comity.protocol.kinds import kinds_with
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Verification
+from comity.protocol.bodies.governance import Credential, OwnerPolicy, Suspension
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.launch_tickets import is_second_run, ticket_named
+from comity.protocol.deciding.state import NODES, ORGANIZATION, TAKING_BACK, number_key, signed_as
+from comity.protocol.deciding.vouchers import RecognisedEpoch, Voucher
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
-from comity.protocol.outcome import Parameter
 from comity.protocol.pooling.records import Offer
-from comity.protocol.state import NODES, ORGANIZATION, TAKING_BACK, number_key, signed_as
-from comity.protocol.tickets import is_second_run, ticket_named
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
-from comity.protocol.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 _LAPSING: Final = kinds_with("lapses")
 _REVOCABLE: Final = kinds_with("revocable")

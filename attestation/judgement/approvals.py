@@ -16,10 +16,10 @@ from typing import Final
 from comity.attestation.authority.credentials import Chain, Relied, bound_problem, read_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
-from comity.protocol.execution import Intent, Observation
-from comity.protocol.governance import Taxonomy
-from comity.protocol.outcome import Cause, Mode
-from comity.protocol.verified import VerifiedRecord, only
+from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.bodies.governance import Taxonomy
+from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.writing.verified import VerifiedRecord, only
 
 DECLINED: Final = "approval_declined"
 """The claim of a person who declines to give an approval. It counts neither for nor against the intent."""

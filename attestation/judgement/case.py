@@ -16,15 +16,15 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.rules import CompiledRules
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import Form
-from comity.protocol.execution import Ask, ClassJudgement, Intent
-from comity.protocol.extracts import source_of
-from comity.protocol.governance import AssetRule, Policy, Recognition, Taxonomy
-from comity.protocol.identifiers import Code, Digest, Natural
-from comity.protocol.outcome import Need, Outcome
+from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent
+from comity.protocol.bodies.governance import AssetRule, Policy, Recognition, Taxonomy
+from comity.protocol.bodies.outcome import Need, Outcome
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions, is_of_another
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.identifiers import Code, Digest, Natural
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.attestation.judgement.lineage import Input

@@ -7,7 +7,7 @@ version, its start, its permit and its intent belong together.
 An intent can have several permits, and an asset can be in several of its classes. So the reading of a version begins
 with the permit that the version names, and looks for the version's own item.
 
-Columns have the spelling of records (`protocol/spelling.py`).
+Columns have the spelling of records (`protocol/writing/spelling.py`).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from comity.protocol.column_classes import column_key, exempting_key, keys_of, keys_withheld
-from comity.protocol.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
-from comity.protocol.outcome import Cause, Extent, Mode, Outcome, indices_of, union
+from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
+from comity.protocol.bodies.outcome import Cause, Extent, Mode, Outcome, indices_of, union
+from comity.protocol.deciding.column_classes import column_key, exempting_key, keys_of, keys_withheld
 
 
 class Readable(Protocol):

@@ -27,10 +27,10 @@ from comity.attestation.judgement.recognition import (
     untranslated,
     vouchers_among,
 )
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Crossing, Intent, ItemClass
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.verified import AnyRecord, is_a
+from comity.protocol.bodies.execution import Actuation, Crossing, Intent, ItemClass
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.writing.verified import AnyRecord, is_a
 
 LACKS_NAMED_MAX: Final = 4
 """Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""

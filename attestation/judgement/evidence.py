@@ -21,15 +21,15 @@ from comity.attestation.authority.findings import Finding, refuse, short
 from comity.attestation.authority.signing import ED25519, key_problem
 from comity.attestation.evidence.verdict import TIER_MAX, Given, Line, Verdict, firmware_lines, platform_of
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import decode
+from comity.protocol.bodies.execution import Attestation, Challenge, ContextMeasurement, Intent
+from comity.protocol.bodies.governance import Endorsement, PublicKey, ReferenceValues
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Hardware, Quoted, binding_of, tpm_named
 from comity.protocol.errors import DecodeError
-from comity.protocol.evidence import QUOTED_BYTES_MAX, Hardware, Quoted, binding_of, tpm_named
-from comity.protocol.execution import Attestation, Challenge, ContextMeasurement, Intent
-from comity.protocol.governance import Endorsement, PublicKey, ReferenceValues
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.writing.encoding import decode
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 AFFIRMING: Final = 2
 NONE: Final = 0

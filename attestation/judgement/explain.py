@@ -15,9 +15,9 @@ from typing import Final
 
 from comity.attestation.judgement.case import Case, Fault, Grants, Judgement
 from comity.attestation.judgement.judge import judge
-from comity.protocol.encoding import encode
+from comity.protocol.bodies.outcome import Mode, Need, union
 from comity.protocol.limits import LIFT_SEARCH_MAX, LIFT_SET_MAX
-from comity.protocol.outcome import Mode, Need, union
+from comity.protocol.writing.encoding import encode
 
 _TIERS: Final = range(1, 4)
 

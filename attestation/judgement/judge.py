@@ -29,7 +29,7 @@ from comity.attestation.judgement.case import (
 )
 from comity.attestation.judgement.crossing import Vouchers, as_stated, crossed, crossing_findings, heard_here
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.judgement.following import follow, recorded
+from comity.attestation.judgement.inherited_classes import follow, recorded
 from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
@@ -52,9 +52,7 @@ from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
 from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import CodeFacts
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
-from comity.protocol.execution import (
+from comity.protocol.bodies.execution import (
     Actuation,
     ClassJudgement,
     ItemClass,
@@ -62,9 +60,13 @@ from comity.protocol.execution import (
     Observation,
     Transition,
 )
-from comity.protocol.extracts import source_of
-from comity.protocol.governance import AssetRule, Credential, OwnerPolicy, ReferenceValues
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.governance import AssetRule, Credential, OwnerPolicy, ReferenceValues
+from comity.protocol.bodies.outcome import Mode, Need, Obligation, Outcome, full_extent, meet, union
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.value_obligations import REPLACEMENTS
+from comity.protocol.deciding.vouchers import VOUCHER, Voucher
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     ASK_AGE_S_MAX,
@@ -73,10 +75,8 @@ from comity.protocol.limits import (
     OWNERS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.outcome import Mode, Need, Obligation, Outcome, full_extent, meet, union
-from comity.protocol.value_obligations import REPLACEMENTS
-from comity.protocol.verified import AnyRecord, VerifiedRecord
-from comity.protocol.vouchers import VOUCHER, Voucher
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

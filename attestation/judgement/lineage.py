@@ -19,15 +19,15 @@ from comity.attestation.authority.findings import Finding, defer, refuse, short,
 from comity.attestation.authority.signing import ED25519, verify_signature
 from comity.attestation.judgement.claims import PermittedItem, item_filled
 from comity.attestation.judgement.tally import is_superseded, permit_problem
-from comity.protocol.editions import BOUNDS, Edition
+from comity.protocol.bodies.execution import Actuation, Claim, Intent, ItemClass, Permit, Start, Transition
+from comity.protocol.bodies.governance import Consent, OwnerPolicy, PublicKey
+from comity.protocol.bodies.outcome import Need, Obligation, Outcome, union
+from comity.protocol.deciding.editions import BOUNDS, Edition
+from comity.protocol.deciding.evidence import output_statement
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.evidence import output_statement
-from comity.protocol.execution import Actuation, Claim, Intent, ItemClass, Permit, Start, Transition
-from comity.protocol.governance import Consent, OwnerPolicy, PublicKey
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import PRODUCTION, pattern_matches
-from comity.protocol.outcome import Need, Obligation, Outcome, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.writing.identifiers import PRODUCTION, pattern_matches
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Epochs: TypeAlias = Mapping[bytes, EpochState]
 CertificateProblem: TypeAlias = Callable[

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from comity.attestation.judgement.reporting_rights import Speakers, may_report
-from comity.protocol.execution import Actuation, Observation, Verification
+from comity.protocol.bodies.execution import Actuation, Observation, Verification
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 ASSET_CHECK: Final = "asset_check"
 """The claim of an observation with the result of an orchestrator's check. Its parameter `check` names the check."""

@@ -15,7 +15,7 @@ from typing import Final
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import BundleWorking, Case, CompiledPolicy, Fault
-from comity.attestation.judgement.following import Followed
+from comity.attestation.judgement.inherited_classes import Followed
 from comity.attestation.judgement.lineage import Source
 from comity.attestation.judgement.weighting import ONE
 from comity.attestation.policy.engine import (
@@ -27,12 +27,12 @@ from comity.attestation.policy.engine import (
     evaluate,
 )
 from comity.attestation.policy.rules import CompiledRules, compile_rules
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.execution import ItemClass
+from comity.protocol.bodies.governance import ColumnClass, OwnerPolicy
+from comity.protocol.bodies.outcome import Outcome
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import ItemClass
-from comity.protocol.governance import ColumnClass, OwnerPolicy
-from comity.protocol.outcome import Outcome
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 COLUMN_FACTS_KEPT_MAX: Final = 256
 """Size of the cache for facts about columns. One entry per asset is enough for one round of pipelines."""

@@ -11,16 +11,16 @@ from dataclasses import dataclass
 
 import msgspec
 
-from comity.attestation.authority.recognised import Quorum, quorum_behind
+from comity.attestation.authority.recognised_coalitions import Quorum, quorum_behind
 from comity.attestation.judgement.case import Governance
-from comity.protocol.column_classes import PLAIN
-from comity.protocol.execution import Actuation, Ask, Crossing, Intent, ItemClass, Permit
-from comity.protocol.governance import Recognition
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import contains
-from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
-from comity.protocol.vouchers import Voucher, entry_of, stand_in
+from comity.protocol.bodies.execution import Actuation, Ask, Crossing, Intent, ItemClass, Permit
+from comity.protocol.bodies.governance import Recognition
+from comity.protocol.bodies.outcome import contains
+from comity.protocol.deciding.column_classes import PLAIN
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.deciding.vouchers import Voucher, entry_of, stand_in
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Key = tuple[str, bytes, bytes]
 """A carrier, the coalition that it carries from, and an entry."""

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from comity.attestation.authority.credentials import read_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.governance import Credential, Taxonomy
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Credential, Taxonomy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.verified import AnyRecord
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,10 @@ from comity.attestation.authority.credentials import Chain, Relied, bound_proble
 from comity.attestation.judgement.approvals import OWN_INTENT
 from comity.attestation.judgement.case import Governance
 from comity.attestation.policy.engine import CodeFacts
-from comity.protocol.execution import Intent, ItemClass, Observation
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.bodies.execution import Intent, ItemClass, Observation
+from comity.protocol.deciding.code_reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 OWN_CODE: Final = "own_code"
 """The reason why a review does not count if its signer is an author, or shares a subject or a key with one."""

@@ -18,11 +18,8 @@ from typing import NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, short
-from comity.protocol.encoding import encode
-from comity.protocol.execution import Ask, Claim, Intent, Permit, Refusal, Vote
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.limits import LEASE_S, OWNERS_MAX, TERMS_MAX
-from comity.protocol.outcome import (
+from comity.protocol.bodies.execution import Ask, Claim, Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
     Mode,
@@ -35,7 +32,10 @@ from comity.protocol.outcome import (
     supports,
     union,
 )
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.limits import LEASE_S, OWNERS_MAX, TERMS_MAX
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
 

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from comity.attestation.authority.credentials import Chain
-from comity.protocol.encoding import Form
-from comity.protocol.execution import Observation, Verification
-from comity.protocol.governance import Credential, Taxonomy
-from comity.protocol.identifiers import Code, Natural, ShortText
-from comity.protocol.verified import AnyRecord
+from comity.protocol.bodies.execution import Observation, Verification
+from comity.protocol.bodies.governance import Credential, Taxonomy
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.identifiers import Code, Natural, ShortText
+from comity.protocol.writing.verified import AnyRecord
 
 ONE: Final = 1_000_000
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.attestation.authority.signing import ED25519, Signer, key_problem, verify_signature
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import PublicKey
-from comity.protocol.identifiers import DIGEST_BYTES, sha256
 from comity.protocol.limits import INT_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
+from comity.protocol.writing.identifiers import DIGEST_BYTES, sha256
 
 SIGNS: Final = 1
 COSIGNS: Final = 4

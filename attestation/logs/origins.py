@@ -20,9 +20,9 @@ from comity.attestation.logs.notes import (
     checkpoint_of,
     parse_note,
 )
+from comity.protocol.bodies.governance import NodeCertificate, PublicKey
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import NodeCertificate, PublicKey
-from comity.protocol.identifiers import member_of
+from comity.protocol.writing.identifiers import member_of
 
 _MEMBER_CHARS: Final = 170
 """Characters of a member's name in an origin, so that the origin fits a parameter of a record."""

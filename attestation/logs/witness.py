@@ -14,10 +14,10 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.logs.notes import NUMBER, Checkpoint, from_base64, to_base64
 from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import EMPTY, is_consistent, roots_by
-from comity.protocol.accountability import Misbehaviour
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import DIGEST_BYTES
+from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 TWO_HISTORIES: Final = "two_histories"
 """The rule of the proof."""

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.judgement.tally import is_cast_under
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.contradictions import contradicting
-from comity.protocol.execution import Vote
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import contradicting
+from comity.protocol.bodies.execution import Vote
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 class Accused:

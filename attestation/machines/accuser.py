@@ -1,7 +1,7 @@
 """The accuser: it decides which contradictions of other members are worth a proof, and writes the proof.
 
-It does no IO, like the other machines. `comity.protocol.contradictions` defines which records contradict each other.
-The judgement decides what follows from a proof.
+It does no IO, like the other machines. `comity.protocol.bodies.contradictions` defines which records contradict
+each other. The judgement decides what follows from a proof.
 
 Spec: docs/spec/accountability.md section 1.2.
 """
@@ -14,10 +14,10 @@ from typing import Final
 from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.tally import is_cast_under
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.contradictions import proof_of, rule_of
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Ask, Permit, Vote
-from comity.protocol.verified import AnyRecord, is_a, only
+from comity.protocol.bodies.contradictions import proof_of, rule_of
+from comity.protocol.bodies.execution import Actuation, Ask, Permit, Vote
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, is_a, only
 
 PROOFS_OF_RULE_MAX: Final = {"two_asks": 16, "two_actuations": 256}
 """The most proofs of one rule that a node writes against one member. A proof may have up to a megabyte.

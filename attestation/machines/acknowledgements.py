@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from comity.protocol.governance import Acknowledgement
-from comity.protocol.state import TAKING_BACK
-from comity.protocol.verified import AnyRecord
+from comity.protocol.bodies.governance import Acknowledgement
+from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.writing.verified import AnyRecord
 
 WAITING_PER_MEMBER_MAX: Final = 1_024
 """The most revocations of each member that wait because their subject is not held.

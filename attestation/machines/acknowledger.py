@@ -17,10 +17,10 @@ from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.nodes_in_force import nodes_of_members
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Acknowledgement
+from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import SUBJECTS_MAX
-from comity.protocol.verified import AnyRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,9 +15,9 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from comity.attestation.authority.epochs import EpochState
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Commit, Prepare
-from comity.protocol.verified import AnyRecord, is_a
+from comity.protocol.bodies.governance import Commit, Prepare
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, is_a
 
 
 class Choice(NamedTuple):

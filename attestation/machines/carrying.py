@@ -16,19 +16,26 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.recognised import signer_of
-from comity.attestation.machines.gathering import certificate_records, within
+from comity.attestation.authority.recognised_coalitions import signer_of
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.records_for_ask import certificate_records, within
 from comity.attestation.machines.vouching import Examiner
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, id_of
-from comity.protocol.execution import Transition
-from comity.protocol.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
-from comity.protocol.governance import Revocation
+from comity.protocol.bodies.execution import Transition
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.deciding.vouchers import (
+    Destination,
+    RecognisedEpoch,
+    ToVouch,
+    Voucher,
+    VoucherStatement,
+    Word,
+)
+from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
 from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
-from comity.protocol.outcome import Cause
-from comity.protocol.vouchers import Destination, RecognisedEpoch, ToVouch, Voucher, VoucherStatement, Word
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, id_of
 
 RENEW_S: Final = VOUCHER_S // 2
 """A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""

@@ -11,10 +11,10 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Observation
-from comity.protocol.identifiers import sha256
-from comity.protocol.verified import VerifiedRecord, only
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord, only
 
 DELETED: Final = "deleted"
 EXCHANGE, STORE = "exchange", "store"

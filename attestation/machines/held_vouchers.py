@@ -8,9 +8,9 @@ from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.recognition import Accepted, Key, accepted, crossings_behind
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.execution import Intent
-from comity.protocol.verified import VerifiedRecord
-from comity.protocol.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> set[Key]:

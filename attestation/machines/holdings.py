@@ -15,8 +15,8 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, cast, overload
 
 from comity.attestation.authority.epochs import EpochState, found, succeed
-from comity.attestation.authority.parking import WaitingRecords
 from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.waiting_records import WaitingRecords
 from comity.attestation.judgement.adverse import may_take_back
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.judgement.reporting_rights import credentials_above
@@ -24,16 +24,12 @@ from comity.attestation.machines.accusations import Accused
 from comity.attestation.machines.acknowledgements import Acknowledged
 from comity.attestation.machines.ballots import Ballots
 from comity.attestation.machines.launches import Launches
-from comity.attestation.machines.pursuit import News
+from comity.attestation.machines.pending_intent import News
 from comity.attestation.machines.recent_records import RecentRecords
 from comity.attestation.policy.rules import compile_rules, rule_beyond
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.contradictions import RULES, Slot, round_of, slot_of
-from comity.protocol.editions import Edition, engine_for, excess
-from comity.protocol.encoding import Form, encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.governance import (
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import RULES, Slot, round_of, slot_of
+from comity.protocol.bodies.governance import (
     Comment,
     Credential,
     Epoch,
@@ -42,15 +38,19 @@ from comity.protocol.governance import (
     Policy,
     Taxonomy,
 )
-from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import KIND_OF, kinds_with
+from comity.protocol.deciding.editions import Edition, engine_for, excess
+from comity.protocol.deciding.launch_tickets import TicketOfMember, is_second_run
+from comity.protocol.deciding.state import TAKING_BACK, State
+from comity.protocol.deciding.unread_records import read_brief
+from comity.protocol.deciding.vouchers import Voucher
+from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
-from comity.protocol.records import B
-from comity.protocol.state import TAKING_BACK, State
-from comity.protocol.tickets import TicketOfMember, is_second_run
-from comity.protocol.unread_records import read_brief
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
-from comity.protocol.vouchers import Voucher
+from comity.protocol.writing.body_decoding import B
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.kinds import KIND_OF, kinds_with
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 _READ_LATER: Final = kinds_with("read_later")
 PERMITS_READ_MAX: Final = 1_024

@@ -12,11 +12,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Intent
-from comity.protocol.records import decoded
-from comity.protocol.tickets import TicketOfMember, ticket_named
-from comity.protocol.verified import AnyRecord, is_a
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.launch_tickets import TicketOfMember, ticket_named
+from comity.protocol.writing.body_decoding import decoded
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, is_a
 
 RUNS_PER_TICKET_MAX: Final = 2
 TICKETS_HELD_MAX: Final = 16_384

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 
 def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:

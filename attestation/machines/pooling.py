@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.governance import Policy
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.pooling.records import Offer, Question, is_answer, offer_named, terms_digest
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 Offered: TypeAlias = VerifiedRecord[Offer]
 Asked: TypeAlias = VerifiedRecord[Question]

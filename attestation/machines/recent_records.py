@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any, Final
 
-from comity.protocol.verified import AnyRecord
+from comity.protocol.writing.verified import AnyRecord
 
 RECENT_BYTES_MAX: Final = 24 * 1_048_576
 """Bytes of the signed records, some 26,000 records. Their objects take about five times as much memory.

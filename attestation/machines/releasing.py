@@ -21,17 +21,17 @@ from comity.attestation.authority.credentials import Chain, bound_problem, read_
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.lineage import transitions_for, was_member
 from comity.attestation.judgement.reviews import is_person
-from comity.attestation.machines.aftermath import out_of_date, taken_back, versions_before
-from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.invalidation import out_of_date, taken_back, versions_before
 from comity.attestation.machines.pooling import approvals_under, offer_behind
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.releases import EVERYBODY, Releasable, checks_versions, releasable
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Observation, Transition
-from comity.protocol.governance import Policy, Suspension
-from comity.protocol.identifiers import pattern_within, sha256
+from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition
+from comity.protocol.bodies.governance import Policy, Suspension
 from comity.protocol.pooling.records import LET_GO
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import pattern_within, sha256
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 RELEASED_TO: Final = "released_to"
 """The claim of an agreement to copies (outcome `approved`), and of the record that a copy is made (`observed`)."""

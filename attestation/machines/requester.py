@@ -33,16 +33,8 @@ from comity.attestation.judgement.tally import (
     left_to_wait_for,
     tally,
 )
-from comity.attestation.machines.gathering import (
-    VOTES_WAIT_S,
-    Gathered,
-    attached_to,
-    gather,
-    votes_wait_s,
-    within,
-)
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.pursuit import (
+from comity.attestation.machines.pending_intent import (
     ENDED,
     UNDECIDED,
     Pursuit,
@@ -50,6 +42,14 @@ from comity.attestation.machines.pursuit import (
     decisive,
     pause_after,
     some_of,
+)
+from comity.attestation.machines.records_for_ask import (
+    VOTES_WAIT_S,
+    Gathered,
+    attached_to,
+    gather,
+    votes_wait_s,
+    within,
 )
 from comity.attestation.machines.requester_events import (
     AskAgain,
@@ -69,8 +69,10 @@ from comity.attestation.machines.requester_events import (
     Withdrawn,
 )
 from comity.attestation.machines.voter import adverse_to, build_case
+from comity.protocol.bodies.execution import Intent, Observation, Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import Mode, union
+from comity.protocol.deciding.relied_records import lineage_of
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Intent, Observation, Permit, Refusal, Vote
 from comity.protocol.limits import (
     ASK_AGE_S_MAX,
     ASK_AHEAD_S,
@@ -80,10 +82,8 @@ from comity.protocol.limits import (
     FRAME_BYTES_MAX,
     START_MARGIN_S,
 )
-from comity.protocol.outcome import Mode, union
-from comity.protocol.records import B
-from comity.protocol.relied import lineage_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.body_decoding import B
+from comity.protocol.writing.verified import VerifiedRecord
 
 NEWS_GAP_S: Final = 1.0
 """Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""

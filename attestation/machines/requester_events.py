@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from comity.attestation.machines.pursuit import Standing
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Claim
+from comity.attestation.machines.pending_intent import Standing
+from comity.protocol.bodies.execution import Claim
+from comity.protocol.writing.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import CompiledPolicy, Governance, Grants
 from comity.attestation.judgement.claims import columns_outside
-from comity.attestation.judgement.following import labels_of
+from comity.attestation.judgement.inherited_classes import labels_of
 from comity.attestation.judgement.lineage import owner_policies
-from comity.attestation.machines.aftermath import is_as_strict
-from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.invalidation import is_as_strict
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import (
     CodeFacts,
@@ -29,15 +29,15 @@ from comity.attestation.policy.engine import (
     evaluate,
 )
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.column_classes import column_key
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Ask, Intent, Permit
-from comity.protocol.governance import OwnerPolicy
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import Mode, Obligation, Outcome, union
-from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import FIXED, PERIOD, REPLACEMENTS, columns_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Actuation, Ask, Intent, Permit
+from comity.protocol.bodies.governance import OwnerPolicy
+from comity.protocol.bodies.outcome import Mode, Obligation, Outcome, union
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.value_obligations import FIXED, PERIOD, REPLACEMENTS, columns_of
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def columns_withheld(

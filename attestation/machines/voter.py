@@ -28,19 +28,19 @@ from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.reporting_rights import is_report, links_above
 from comity.attestation.machines.holdings import Holdings
-from comity.protocol.bundle import credentials_of
-from comity.protocol.editions import BOUNDS
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent, Vote
+from comity.protocol.bodies.outcome import Cause, Mode, Outcome, full_extent
+from comity.protocol.deciding.editions import BOUNDS
+from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.deciding.vouchers import Voucher
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Ask, ClassJudgement, Intent, Vote
-from comity.protocol.identifiers import sha256
+from comity.protocol.exchange.bundle import credentials_of
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKED_IDS_MAX, START_MARGIN_S
-from comity.protocol.outcome import Cause, Mode, Outcome, full_extent
-from comity.protocol.records import decode_body
-from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
-from comity.protocol.vouchers import Voucher
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,23 +14,23 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import Finding, defer, refuse, version_named
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.following import inherited, packed
+from comity.attestation.judgement.inherited_classes import inherited, packed
 from comity.attestation.judgement.lineage import Certificates, Input, read_input, was_member
 from comity.attestation.judgement.recognition import Accepted, Key, classes_behind, covers, key_of
-from comity.attestation.machines.aftermath import is_wrong
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.invalidation import is_wrong
 from comity.attestation.machines.releasing import lets_cross
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Observation
-from comity.protocol.frames import DeclineFrame
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import pattern_within
+from comity.protocol.bodies.execution import Actuation, Intent, Observation
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.relied_records import lineage_of
+from comity.protocol.deciding.vouchers import VOUCHED, Destination, ToVouch, VoucherStatement, stands_for
+from comity.protocol.exchange.frames import DeclineFrame
 from comity.protocol.limits import LACKED_IDS_MAX, VOUCHED_MAX, VOUCHER_S
-from comity.protocol.outcome import Parameter
-from comity.protocol.relied import lineage_of
-from comity.protocol.verified import VerifiedRecord
-from comity.protocol.vouchers import VOUCHED, Destination, ToVouch, VoucherStatement, stands_for
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import pattern_within
+from comity.protocol.writing.verified import VerifiedRecord
 
 _Behind = tuple[str, Accepted | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.diagnosis import Located, nearest
+from comity.attestation.policy.cedar_errors import Located, nearest
 from comity.attestation.policy.guard import RuleStatement
+from comity.protocol.bodies.outcome import Mode, Need, Obligation, Parameter
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
-from comity.protocol.outcome import Mode, Need, Obligation, Parameter
-from comity.protocol.spelling import column_in_term
+from comity.protocol.writing.spelling import column_in_term
 
 Terms: TypeAlias = tuple[tuple[str, dict[str, Parameter]], ...]
 """Codes, each with its parameters sorted by name."""

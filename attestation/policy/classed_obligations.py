@@ -10,11 +10,11 @@ from typing import Protocol
 
 import msgspec
 
-from comity.protocol.column_classes import column_key
-from comity.protocol.execution import ColumnNote
-from comity.protocol.outcome import Obligation, Outcome, union
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, columns_of, for_columns
+from comity.protocol.bodies.execution import ColumnNote
+from comity.protocol.bodies.outcome import Obligation, Outcome, union
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS, columns_of, for_columns
+from comity.protocol.writing.spelling import column_as_written, column_spelled
 
 
 class Classed(Protocol):

@@ -30,18 +30,7 @@ from comity.attestation.policy.guard import (
     on_deep_stack,
 )
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
-from comity.protocol.column_classes import WITHOUT_CLASS
-from comity.protocol.errors import LocalProtocolError
-from comity.protocol.limits import (
-    CHAIN_MAX,
-    COLUMN_CHARS_MAX,
-    COLUMNS_MAX,
-    ITEMS_MAX,
-    NAME_BYTES_MAX,
-    OWNERS_MAX,
-    RELIED_MAX,
-)
-from comity.protocol.outcome import (
+from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
     Mode,
@@ -54,7 +43,18 @@ from comity.protocol.outcome import (
     ranges_of,
     union,
 )
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.deciding.column_classes import WITHOUT_CLASS
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.limits import (
+    CHAIN_MAX,
+    COLUMN_CHARS_MAX,
+    COLUMNS_MAX,
+    ITEMS_MAX,
+    NAME_BYTES_MAX,
+    OWNERS_MAX,
+    RELIED_MAX,
+)
 
 __all__ = [
     "COLUMN_GROUPS_MAX",

@@ -13,12 +13,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.policy.diagnosis import nearest
+from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.domains import Text, Truth
 from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.guard import PROBLEMS_MAX, LintProblem, Positions, Token
+from comity.attestation.policy.masking_lint import value_doubts
 from comity.attestation.policy.obligation_lint import OBLIGATIONS, is_min_count, obligation_doubts
-from comity.attestation.policy.places import Expression, Places, attribute, parts
 from comity.attestation.policy.rules import ACTIONS, Action, Written, examine
 from comity.attestation.policy.satisfiability import (
     Premises,
@@ -28,7 +28,7 @@ from comity.attestation.policy.satisfiability import (
     possible,
     possible_from,
 )
-from comity.attestation.policy.value_doubts import value_doubts
+from comity.attestation.policy.text_positions import Expression, Places, attribute, parts
 from comity.attestation.policy.vocabulary import (
     CHOICES,
     ENTITIES,
@@ -41,11 +41,11 @@ from comity.attestation.policy.vocabulary import (
     PolicyNames,
     fits,
 )
-from comity.protocol.governance import AssetRule
-from comity.protocol.outcome import Mode, Need
-from comity.protocol.reviews import CODE_REVIEW
-from comity.protocol.spelling import column_as_written, column_in_term
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.bodies.outcome import Mode, Need
+from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.writing.spelling import column_as_written, column_in_term
 
 __all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
 

@@ -20,10 +20,10 @@ from comity.attestation.policy.guard import LintProblem, Positions
 from comity.attestation.policy.rules import Written, examine
 from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.outcome import Obligation, Parameter
-from comity.protocol.spelling import column_as_written, column_in_term, column_spelled
-from comity.protocol.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import Obligation, Parameter
+from comity.protocol.deciding.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.writing.spelling import column_as_written, column_in_term, column_spelled
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from comity.protocol.governance import Policy, Release
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.governance import Policy, Release
+from comity.protocol.deciding.governance_state import GovernanceState
 
 EVERYBODY = "*"
 

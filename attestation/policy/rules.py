@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, TypeAlias
 import cedarpy
 
 from comity.attestation.policy.annotations import Annotations, Effects
-from comity.attestation.policy.diagnosis import parse, syntax_problem, type_problems
+from comity.attestation.policy.cedar_errors import parse, syntax_problem, type_problems
 from comity.attestation.policy.guard import (
     PROBLEMS_MAX,
     EngineError,
@@ -29,9 +29,9 @@ from comity.attestation.policy.guard import (
     on_deep_stack,
     read_statements,
 )
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.value_obligations import LISTS, PERIOD
 from comity.protocol.errors import DecodeError
-from comity.protocol.value_obligations import LISTS, PERIOD
 
 _cedarpy: Any = cedarpy
 """cedarpy without types: some of its annotations are dicts without type arguments, which a strict check refuses."""

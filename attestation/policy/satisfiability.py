@@ -16,8 +16,8 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.domains import Domain, Many, Text, Truth, Whole
-from comity.attestation.policy.places import Expression, attribute, chain
 from comity.attestation.policy.rules import Action
+from comity.attestation.policy.text_positions import Expression, attribute, chain
 from comity.attestation.policy.vocabulary import (
     INTEGERS,
     SETS,
@@ -28,8 +28,8 @@ from comity.attestation.policy.vocabulary import (
     shapes,
     with_above,
 )
-from comity.protocol.column_classes import PLAIN
-from comity.protocol.governance import AssetRule
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.deciding.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 
 State: TypeAlias = Mapping[str, Domain]

@@ -13,10 +13,11 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.policy.diagnosis import nearest
+from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.engine import classes_above
-from comity.protocol.governance import AssetRule, Epoch, Policy, Taxonomy
-from comity.protocol.identifiers import (
+from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Taxonomy
+from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, ITEMS_MAX, NAME_BYTES_MAX
+from comity.protocol.writing.identifiers import (
     AssetId,
     ClassName,
     Code,
@@ -26,7 +27,6 @@ from comity.protocol.identifiers import (
     member_of,
     pattern_matches,
 )
-from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, ITEMS_MAX, NAME_BYTES_MAX
 
 Kind: TypeAlias = Literal[
     "asset",

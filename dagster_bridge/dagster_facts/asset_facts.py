@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.stores import Stores
 from comity.node.client import InputForm, OutputForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.storage.declared_columns import Declared
 
 if TYPE_CHECKING:
@@ -203,7 +203,7 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
     said = metadata.get(SUBJECT)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if said is None and manifest is not None:
-        from comity.node.client.sql.dbt_manifest import dbt_subject
+        from comity.node.sql_tracing.dbt_manifest import dbt_subject
 
         said = dbt_subject(manifest, str(metadata.get(DBT_ID)))
     if said is None:

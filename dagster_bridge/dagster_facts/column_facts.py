@@ -31,7 +31,7 @@ def keeps_rows(metadata: Mapping[str, Any]) -> bool:
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata:
         return False
-    from comity.node.client.sql.dbt_manifest import dbt_keeps_rows
+    from comity.node.sql_tracing.dbt_manifest import dbt_keeps_rows
 
     return dbt_keeps_rows(manifest, str(metadata[DBT_ID]))
 
@@ -53,7 +53,7 @@ def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
             sources[name].update(each.column_name for each in read)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
-        from comity.node.client.sql.dbt_manifest import dbt_columns
+        from comity.node.sql_tracing.dbt_manifest import dbt_columns
 
         found = dbt_columns(manifest, str(metadata[DBT_ID]))
         for name, data_class in found.classes.items():

@@ -16,7 +16,7 @@ import msgspec
 
 from comity.node.client import ContextForm, SourcesForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.evidence.sources import form_of
 from comity.steps.storage.port import Reversibility
 

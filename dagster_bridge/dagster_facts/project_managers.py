@@ -32,7 +32,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     values_in,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import named_inputs
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.project_stores.kept_content import KeptTable
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.open_file import AnyPath

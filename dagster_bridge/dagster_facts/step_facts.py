@@ -24,8 +24,8 @@ from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, 
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
 from comity.node.client import StepForm
-from comity.node.client.ticket_tags import ticket_in
-from comity.protocol.identifiers import sha256
+from comity.node.launching.ticket_tags import ticket_in
+from comity.protocol.writing.identifiers import sha256
 
 CONTINUES_TAG: Final = "comity/continues"
 """Tag of a run that replaces a partly refused run: the id of that run."""

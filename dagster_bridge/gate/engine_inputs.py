@@ -20,9 +20,9 @@ from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.output_stores import BindsContent
 from comity.node.client import TermForm
-from comity.node.client.engine_types import is_in_engine, is_only_checked
+from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import is_whole
+from comity.protocol.writing.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, missing, refusing
 from comity.steps.engines.connections import Belongs, Target, opened

@@ -19,11 +19,11 @@ from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.node.client.forms import DatasetForm
 from comity.node.client.local_node import REALM
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
+from comity.steps.engines.step_written_tables import Before, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.obligations import all_obliged, require_alike

@@ -51,10 +51,10 @@ from comity.dagster_bridge.gate.failures import (
     shorten_trace,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.output_metadata import columns_withheld
 from comity.dagster_bridge.gate.output_stores import Unbound
 from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
 from comity.dagster_bridge.gate.watched_results import WatchedResults
-from comity.dagster_bridge.gate.written import columns_withheld
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
     NodeClient,
@@ -78,7 +78,7 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
-from comity.steps.course.comparing import advise
+from comity.steps.course.column_copies import advise
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import with_sources

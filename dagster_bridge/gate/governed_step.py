@@ -36,7 +36,7 @@ from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing

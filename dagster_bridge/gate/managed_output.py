@@ -15,7 +15,7 @@ from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import subjects_of
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.course.output import KeptOutput
 from comity.steps.course.saved_output import SavedOutput
 from comity.steps.dbt.plan import Built

@@ -43,12 +43,12 @@ from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
+from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
-from comity.dagster_bridge.gate.written import say_left_out, written_metadata
-from comity.node.client.engine_types import is_in_engine
+from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
 from comity.steps.course.output import KeptOutput
 from comity.steps.course.versions import NewVersion

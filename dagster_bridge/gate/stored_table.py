@@ -26,7 +26,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped

@@ -16,8 +16,8 @@ from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
-from comity.node.client.subject_index import Subjects
-from comity.protocol.spelling import with_article
+from comity.node.subjects.subject_index import Subjects
+from comity.protocol.writing.spelling import with_article
 from comity.steps.course.errors import WriteRefused
 from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 

@@ -35,13 +35,18 @@ from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, 
 from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.written import copies_metadata, records_of, say_left_out, written_metadata
+from comity.dagster_bridge.gate.output_metadata import (
+    copies_metadata,
+    records_of,
+    say_left_out,
+    written_metadata,
+)
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue, opened_value, sealed_value
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
 from comity.steps.course.reading import KeyOf, opened, verified

@@ -23,13 +23,13 @@ from comity.dagster_bridge.gate.engine_tables import TRIAL
 from comity.dagster_bridge.gate.failures import as_failures, failure_of
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
+from comity.dagster_bridge.gate.output_metadata import RECORD
 from comity.dagster_bridge.gate.output_stores import manager_of
-from comity.dagster_bridge.gate.written import RECORD
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import TermForm
 from comity.node.client.local_node import LocalNode
-from comity.node.client.ticket_tags import ticket_in
+from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.course.asking import require_wait
 from comity.steps.course.errors import StepDeferred, StepRefused

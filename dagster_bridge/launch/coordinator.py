@@ -49,7 +49,7 @@ from comity.dagster_bridge.launch.report import (
     words_of,
 )
 from comity.node.client import RUNS_ASKED_MAX, NodeError, RunStanding, StandingsForm, TermForm
-from comity.node.client.ticket_tags import is_ticket_tag, ticket_in, ticket_tags
+from comity.node.launching.ticket_tags import is_ticket_tag, ticket_in, ticket_tags
 from comity.protocol.errors import ConfigError
 
 log = logging.getLogger("comity.dagster_bridge")

@@ -71,7 +71,7 @@ from comity.node.client import (
     TermForm,
 )
 from comity.node.client.connections import HOME_VARIABLE
-from comity.node.client.ticket_tags import ticket_in
+from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of, node_place

@@ -25,7 +25,7 @@ from comity.dagster_bridge.dagster_facts.launch_facts import partitions_among
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.step_facts import CONTINUES_TAG, continued_run
 from comity.node.client import continuation_of
-from comity.node.client.ticket_tags import is_ticket_tag
+from comity.node.launching.ticket_tags import is_ticket_tag
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace

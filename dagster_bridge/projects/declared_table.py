@@ -15,9 +15,9 @@ from comity.dagster_bridge.dagster_facts.returned_values import origins_in
 from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.reading import is_of_rows
+from comity.steps.engines.step_written_tables import Before, look_after
 from comity.steps.engines.table import Table
 from comity.steps.storage.port import UNBOUND, Measured
 

@@ -19,8 +19,8 @@ from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, plac
 from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.program import definitions_in
-from comity.node.client.engine_types import is_in_engine
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.agent_queries.sources import Wanted, table_in
 from comity.steps.engines.reading import is_of_rows, loaded_as
 from comity.steps.engines.table import Table

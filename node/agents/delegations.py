@@ -7,24 +7,24 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.verification import verify
-from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.client.agent_forms import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import requests_of, start_of_day, suspended_until
+from comity.node.facts.automation_credentials import realm_under
 from comity.node.facts.revocations import credential_state
-from comity.node.facts.unconfirmed import require_confirmed
-from comity.node.facts.unnamed_runs import realm_under
+from comity.node.facts.unconfirmed_restore import require_confirmed
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.rows import DAY_S
+from comity.protocol.bodies.execution import LaunchTicket
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.deciding.launch_tickets import tickets_in
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import LaunchTicket
-from comity.protocol.extracts import extract_of
-from comity.protocol.governance import Credential
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.tickets import tickets_in
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import VerifiedRecord, is_a
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 TICKET_AGE_S: Final = 300
 """How far the time of a call's ticket may be from the node's: as far as the clocks of members."""

@@ -15,7 +15,7 @@ import trio
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pursuit import Pursuit, decisive
+from comity.attestation.machines.pending_intent import Pursuit, decisive
 from comity.node.agents import tables as catalogue
 from comity.node.agents.delegations import Agent
 from comity.node.agents.runners import Calls
@@ -26,7 +26,7 @@ from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Permitted
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.core.service import Service
 from comity.node.facts.agents import requests_of
 from comity.node.facts.answers import PERMITTED, UNSETTLED
@@ -34,15 +34,15 @@ from comity.node.facts.assets import asset_id
 from comity.node.facts.sealing import inputs_permitted
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.drafting import shares
-from comity.node.intents.drafting.authorities import Defaults
-from comity.node.intents.drafting.deciders import newest_version
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.drafts import Draft, case_of
 from comity.node.intents.drafting.lists import with_lists
 from comity.node.store.agent_requests import AgentRequest
-from comity.protocol.contradictions import Slot
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.deciding.code_reviews import sql_source
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.reviews import sql_source
 
 VOTES_S: Final = 10.0
 """How long a first answer waits for the votes of the members."""

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.claims import read_version
-from comity.attestation.judgement.following import labels_of, listing, packed
+from comity.attestation.judgement.inherited_classes import labels_of, listing, packed
 from comity.node.agents.delegations import Agent
 from comity.node.client.agent_forms import JOB
 from comity.node.client.forms import (
@@ -34,21 +34,21 @@ from comity.node.facts.answers import obligation_for_bridge
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here
 from comity.node.home.data_keys import derived_key, make_secret
 from comity.node.home.home import Home
-from comity.node.intents.drafting.deciders import Version, newest_version
+from comity.node.intents.drafting.deciding_coalitions import Version, newest_version
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import assets_below
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.extracts import ORCHESTRATOR, Statement, extract_of, source_of
-from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.outcome import Obligation, union
+from comity.protocol.deciding.code_reviews import sql_files
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement, extract_of, source_of
+from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.limits import INPUTS_MAX
-from comity.protocol.outcome import Obligation, union
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.reviews import sql_files
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.value_obligations import REPLACEMENTS, columns_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.identifiers import PRODUCTION, AssetId, member_of, sha256
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64
 """Tables of one statement."""

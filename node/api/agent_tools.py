@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from comity.node.agents import tables as catalogue
-from comity.node.agents import telling
+from comity.node.agents import tool_answers
 from comity.node.agents.delegations import agent_of, agent_under
 from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall, clear_extract
 from comity.node.agents.tables import TABLES_MAX, Table
@@ -28,13 +28,13 @@ from comity.node.facts.agents import parted, requests_of
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.intents.deciding.explanations import explain_step
-from comity.node.intents.deciding.meet import distinct
-from comity.node.messages.misfits import misfit
+from comity.node.intents.deciding.joint_decision import distinct
+from comity.node.messages.validation_errors import misfit
 from comity.node.store.agent_requests import AgentRequest
-from comity.protocol.execution import Intent
-from comity.protocol.extracts import extract_of
-from comity.protocol.identifiers import member_of
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.limits import INPUTS_MAX
+from comity.protocol.writing.identifiers import member_of
 
 SLOTS_ASKED_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
@@ -170,7 +170,8 @@ class _Call(PermittedCall):
         types = await self._types(described)
         return AssetsAnswer(
             tables=[
-                telling.with_types(each, types.get(asset_id(agent.core, each.asset), {})) for each in shown
+                tool_answers.with_types(each, types.get(asset_id(agent.core, each.asset), {}))
+                for each in shown
             ],
             cut=cut,
             message="there are more tables: call again with `after`, or choose some with `containing`" * cut,
@@ -205,7 +206,8 @@ class _Call(PermittedCall):
         step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
         said = self._explained(step)
         return said, [
-            telling.table_shown(self.agent, each, said, extract_of(member, each.asset)) for each in tables
+            tool_answers.table_shown(self.agent, each, said, extract_of(member, each.asset))
+            for each in tables
         ]
 
     def _explained(self, step: StepForm) -> ExplainAnswer:
@@ -227,13 +229,13 @@ class _Call(PermittedCall):
                     catalogue.step_of(self.request, tables, parsed.context), asset, None
                 )
                 said.append((self._explained(step), [asset]))
-            outcomes = {"execute", *(telling.outcome_of(each) for each, _ in said)}
+            outcomes = {"execute", *(tool_answers.outcome_of(each) for each, _ in said)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
                 outcome=next(each for each in order if each in outcomes),
                 tables=shown,
-                because=distinct(r for each, _ in said for r in telling.because(each)),
-                needs=distinct(r for each in said for r in telling.needs(agent, *each)),
+                because=distinct(r for each, _ in said for r in tool_answers.because(each)),
+                needs=distinct(r for each in said for r in tool_answers.needs(agent, *each)),
                 rows_max=agent.rows_max(),
                 requests_left=agent.requests_left(),
             )
@@ -244,7 +246,7 @@ class _Call(PermittedCall):
         if bool(wanted.request) == bool(wanted.asset):
             raise Refused("arguments_wrong", "name either `request` or `asset`", 422)
         if wanted.asset:
-            return await self._in_core(telling.why_made, *await self._version(wanted.asset))
+            return await self._in_core(tool_answers.why_made, *await self._version(wanted.asset))
         earlier = await self._earlier(wanted.request)
         if not earlier.intents:
             return forms.WhyAnswer(
@@ -254,10 +256,10 @@ class _Call(PermittedCall):
         return await self._in_core(self._decided, forms.WhyAnswer(votes=said.votes), said)
 
     async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
-        return await self._in_core(telling.lineage_of, self.agent, *await self._version(wanted.asset))
+        return await self._in_core(tool_answers.lineage_of, self.agent, *await self._version(wanted.asset))
 
     async def _version(self, name: str) -> tuple[Any, bytes]:
-        core, version = await self._in_core(telling.newest_of, self.agent, name)
+        core, version = await self._in_core(tool_answers.newest_of, self.agent, name)
         return core, await brought(self.at.service.of(core), version.hex())
 
     async def _earlier(self, request: str) -> AgentRequest:
@@ -273,12 +275,12 @@ class _Call(PermittedCall):
             bytes.fromhex(step_answer.intent), Intent
         )
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
-        outcome = telling.outcome_of(step_answer)
+        outcome = tool_answers.outcome_of(step_answer)
         return replace(
             answer,
             outcome=outcome,
-            because=telling.because(step_answer),
-            needs=telling.needs(self.agent, step_answer, assets),
+            because=tool_answers.because(step_answer),
+            needs=tool_answers.needs(self.agent, step_answer, assets),
             hint=_DECLINED
             if step_answer.declined
             else "call `wait` with this request"
@@ -435,4 +437,4 @@ class _Call(PermittedCall):
         return self._answered(done, tables, "", extract)
 
     def _answered(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
-        return self._decided(telling.result_of(self.agent, done, tables, asset), answer)
+        return self._decided(tool_answers.result_of(self.agent, done, tables, asset), answer)

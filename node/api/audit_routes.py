@@ -19,11 +19,10 @@ from comity.node.api.openapi import answer_named
 from comity.node.client.audit_forms import FETCH_S, FetchForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.protocol.bundle import close
-from comity.protocol.envelope import decode_record
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Intent
-from comity.protocol.frames import (
+from comity.protocol.exchange.bundle import close
+from comity.protocol.exchange.frames import (
     Answer,
     AskVotesFrame,
     FetchFrame,
@@ -35,6 +34,7 @@ from comity.protocol.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
+from comity.protocol.writing.envelope import decode_record
 
 if TYPE_CHECKING:
     from comity.node.client.audit_forms import MissingIntent, VotesChecked

@@ -11,10 +11,10 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api import step_requests as api_steps
-from comity.node.api.coalitions_out import remembered_partner_assets
 from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.period_ends import end_periods_within
+from comity.node.api.unavailable_coalitions import remembered_partner_assets
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import (
     ActuationAnswer,
@@ -43,15 +43,15 @@ from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
-from comity.node.intents.runs.observing import note_contact_columns
+from comity.node.intents.runs.audit_mode import note_contact_columns
 from comity.node.intents.work import (
     actuations,
     copies,
     keys,
-    old_versions,
-    periods,
+    out_of_date_versions,
     reported_refusals,
-    reports,
+    verifications,
+    withdrawal_periods,
 )
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode import follow_audit_mode
@@ -170,7 +170,9 @@ async def actuate(at: At, form: ActuationForm) -> Response:
         for output in (form, *form.also):
             if output.subjects:
                 require_kept(
-                    home, output.subjects, periods.index_salts(at.core, home, output.start, output.partition)
+                    home,
+                    output.subjects,
+                    withdrawal_periods.index_salts(at.core, home, output.start, output.partition),
                 )
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
@@ -231,7 +233,7 @@ async def kept_results(at: At) -> Response:
 @routes.get("/out-of-date", list_named("OldVersion"))
 async def old(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
     """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
-    while page := await in_turns(at.service, old_versions.old_versions(at.core, place, after)):
+    while page := await in_turns(at.service, out_of_date_versions.old_versions(at.core, place, after)):
         if own := [each for each in page if at.worker is None or at.worker.covers(each.asset)]:
             return json_answer(own)
         after = page[-1].actuation
@@ -246,7 +248,7 @@ async def deletion(at: At, form: DeletionForm) -> Response:
     await at.admit(form)
     if form.place == "store":
         at.surroundings.runners.delete_extracts()
-    return await at.answer(old_versions.record_deletion, at.core, form)
+    return await at.answer(out_of_date_versions.record_deletion, at.core, form)
 
 
 @routes.post("/explanations", answer_named("ExplainAnswer"))
@@ -289,7 +291,7 @@ async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
 async def check(at: At, form: CheckForm) -> Response:
     """Record the result of a check on a version."""
     await at.admit(form)
-    return await at.answer(lambda: reports.checked_everywhere(at.core, form, at.sent_since()))
+    return await at.answer(lambda: verifications.checked_everywhere(at.core, form, at.sent_since()))
 
 
 @routes.post("/values", answer_named("PermitValues"))

@@ -16,12 +16,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.runners import Runners
-from comity.node.api.coalition_meant import core_knowing, core_named
-from comity.node.api.coalitions_out import require_none_out
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import Made, Operations
 from comity.node.api.project_rules import ProjectRules
-from comity.node.api.worker_bounds import require_within
+from comity.node.api.request_coalition import core_knowing, core_named
+from comity.node.api.unavailable_coalitions import require_none_out
+from comity.node.api.worker_scope import require_within
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
 from comity.node.client.problems import Problem, Refused, id_in_form
@@ -30,16 +30,16 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.core.witnessing import Witnessing
-from comity.node.facts import targets
+from comity.node.facts import record_lookup
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.node.home.workers import WorkerToken
+from comity.node.intents.runs.audit_mode import Observer
 from comity.node.intents.runs.launches import RefusedRepeats
-from comity.node.intents.runs.observing import Observer
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.views import lineage as ancestry
-from comity.protocol.identifiers import DIGEST_BYTES
+from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -205,7 +205,7 @@ async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
 async def brought(service: Service, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
-    target = await service.call(targets.target_of, core, name, partition)
+    target = await service.call(record_lookup.target_of, core, name, partition)
     reading = ancestry.read_ahead(core, target)
     while await service.call(partial(next, reading, "end")) is None:
         pass

@@ -9,12 +9,12 @@ from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.step_requests import challenges_of, recent_challenges
 from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
 from comity.node.client.problems import id_in_form
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.facts import evidence
 from comity.node.facts.answers import pursuit_of
 from comity.node.intents.deciding import filing
 from comity.node.intents.drafting import attestations
-from comity.protocol.frames import AskChallengeFrame
+from comity.protocol.exchange.frames import AskChallengeFrame
 
 routes = routes_for("bridge")
 

@@ -15,10 +15,10 @@ from comity.node.core.service import Service
 from comity.node.facts.sealing import must_be_sealed
 from comity.node.intents.work import keys
 from comity.node.messages.escaping import visible
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation
-from comity.protocol.frames import AskKeysFrame, KeysFrame, ProblemFrame, decode_answer, encode_frame
-from comity.protocol.identifiers import member_of
+from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.writing.identifiers import member_of
 
 ANSWER_S: Final = 20.0
 """The time that a writer gets for one request. It checks each version, and syncs a record."""

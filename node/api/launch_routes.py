@@ -10,7 +10,7 @@ from starlette.responses import Response
 from comity.node.api.context import At, RequestContext, json_answer, routes_for
 from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.step_requests import defaults_of, prepare, wait
-from comity.node.api.worker_bounds import is_within
+from comity.node.api.worker_scope import is_within
 from comity.node.client.forms import ExplainAnswer, StepAnswer
 from comity.node.client.launch_forms import (
     RUNS_ASKED_MAX,
@@ -27,7 +27,7 @@ from comity.node.facts import held_runs
 from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.evidence import has_device
 from comity.node.home.config import Config
-from comity.node.intents.runs import holding, launches
+from comity.node.intents.runs import holding_runs, launches
 from comity.node.intents.runs.launches import RefusedRepeats
 
 routes = routes_for("bridge")
@@ -60,7 +60,7 @@ async def held(at: At) -> Response:
 async def ended(at: At, form: EndedRunForm) -> Response:
     """End a held run, and withdraw its intents that no other run waits for."""
     await at.admit(form)
-    return await at.answer(holding.end, at.core, form.run)
+    return await at.answer(holding_runs.end, at.core, form.run)
 
 
 def _standing(at: RequestContext, run: str) -> RunStanding:
@@ -95,7 +95,7 @@ async def ask_for_run(
     settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
-            holding.at_launch(
+            holding_runs.at_launch(
                 core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
             )
             for each in settled
@@ -103,7 +103,7 @@ async def ask_for_run(
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
     await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
-    held_already = await service.call(holding.remember, core, form, pairs)
+    held_already = await service.call(holding_runs.remember, core, form, pairs)
     reachable = service.reachable()
     later: list[ExplainAnswer] = [
         await service.call(launches.explain_unit, core, form, unit, defaults, reachable)

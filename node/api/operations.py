@@ -28,7 +28,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from comity.node.client.problems import Refused
-from comity.node.messages.misfits import misfit
+from comity.node.messages.validation_errors import misfit
 
 Function: TypeAlias = Callable[..., Awaitable[Any]]
 FunctionT = TypeVar("FunctionT", bound=Function)

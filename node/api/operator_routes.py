@@ -11,21 +11,21 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents.looks import look
-from comity.node.api.coalition_meant import cores_knowing
+from comity.node.agents.result_rows import look
 from comity.node.api.context import At, In, RequestContext, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
+from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.forms import VerificationForm, WithdrawalForm
 from comity.node.client.look_forms import LookForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import filing as steps
 from comity.node.intents.submissions import submit_record
-from comity.node.intents.work import reports
+from comity.node.intents.work import verifications
 from comity.node.views.withheld_values import withheld_page
-from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX
+from comity.protocol.writing.envelope import decode_record
 
 routes = routes_for("operator")
 
@@ -90,11 +90,11 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
         at = at.of(min(knowing, key=lambda core: not core.is_alone))
     else:
         at = await at.meant(request, form.name)
-    return await at.answer(reports.verify_version, at.core, form)
+    return await at.answer(verifications.verify_version, at.core, form)
 
 
 @routes.post("/verifications/withdrawals", answer_named("WithdrawalAnswer"))
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
     """Withdraw a report of this node about a version."""
     at = await at.about(form.record)
-    return await at.answer(reports.withdraw, at.core, id_of(form.record))
+    return await at.answer(verifications.withdraw, at.core, id_of(form.record))

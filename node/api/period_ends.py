@@ -10,7 +10,7 @@ import trio
 from comity.node.api.context import in_turns
 from comity.node.core.service import Service
 from comity.node.home.home import Home
-from comity.node.intents.work.periods import end_periods
+from comity.node.intents.work.withdrawal_periods import end_periods
 
 END_WAIT_S: Final = 5.0
 """How long a start or a step waits for it. Many long lists take longer, and the next look goes on with them."""

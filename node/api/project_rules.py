@@ -20,11 +20,11 @@ from comity.node.coalition.near_names import NearNames
 from comity.node.coalition.protections import GOVERN, Comparison
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.intents.drafting.authorities import PREVIEW, realm_foreseen
+from comity.node.facts.automation_credentials import usual_realm
+from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, realm_foreseen
+from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Epoch, Policy
-from comity.protocol.verified import is_a
+from comity.protocol.writing.verified import is_a
 
 TOLD_MAX: Final = 1_024
 """Warnings of recent runs that the node remembers, so that it does not repeat them."""

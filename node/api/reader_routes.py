@@ -29,24 +29,24 @@ from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.operations import Made
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
 from comity.node.coalition import proposing
+from comity.node.core.agent_sql import statement_shown
 from comity.node.core.core import CoalitionCore
-from comity.node.core.statements import statement_shown
-from comity.node.facts import targets
+from comity.node.facts import record_lookup
+from comity.node.views import evaluation_traces as workings
 from comity.node.views import lineage as ancestry
 from comity.node.views import lists
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
-from comity.node.views import vote_workings as workings
+from comity.node.views.audit_mode_report import report as observation_report
 from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
-from comity.node.views.observations import report as observation_report
 from comity.node.views.request_facts import request_facts
 from comity.node.views.result_facts import result_details
 from comity.node.views.version_reports import said_of
 from comity.node.views.why import why
-from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import INT_MAX
+from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import PageLink
@@ -215,14 +215,14 @@ async def copies_agreed(at: In, chosen: Chosen) -> Response:
 async def ids(at: At, beginning: str) -> Response:
     """The records whose id begins with these digits."""
     return await at.answer(
-        lambda: [found for core in at.core.coalitions for found in targets.ids_from(core, beginning)]
+        lambda: [found for core in at.core.coalitions for found in record_lookup.ids_from(core, beginning)]
     )
 
 
 @routes.get("/lineage/{name:path}", answer_named("Lineage", "PartitionList"))
 async def lineage(at: In, name: str, chosen: Chosen, partition: str | None = None) -> Response:
     """The lineage of an asset or a version."""
-    slots = await at.service.call(targets.slots_of, at.core, name) if partition is None else []
+    slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
         return await at.answer(ancestry.partitions, at.core, slots)
     target = await at.brought(name, partition)

@@ -15,27 +15,27 @@ from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
 from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.assets import asset_id, governs
+from comity.node.facts.automation_credentials import automation_of, usual_realm
 from comity.node.facts.evidence import is_challenged, rules_read_freshness
 from comity.node.facts.published_assets import published_names
-from comity.node.facts.unnamed_runs import automation_of, usual_realm
 from comity.node.home.config import Config
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
-from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
-from comity.node.intents.runs.holding import withdraw_replaced
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
+from comity.node.intents.runs.holding_runs import withdraw_replaced
 from comity.node.intents.work import reads
 from comity.node.intents.work.sidecars import admit_sidecar
+from comity.protocol.bodies.execution import Challenge
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Challenge
-from comity.protocol.frames import AskChallengeFrame, encode_frame
-from comity.protocol.identifiers import member_of
+from comity.protocol.exchange.frames import AskChallengeFrame, encode_frame
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.verified import VerifiedRecord
 
 HEAD_KNOWN_S: Final = 3.0
 """How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""

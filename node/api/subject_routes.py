@@ -14,9 +14,9 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
 from comity.node.core.core import CoalitionCore
 from comity.node.home import data_keys, subject_indexes
-from comity.node.intents.work.periods import index_salts
+from comity.node.intents.work.withdrawal_periods import index_salts
 from comity.node.views.indexed_versions import indexed_page
-from comity.protocol.execution import Start
+from comity.protocol.bodies.execution import Start
 from comity.protocol.limits import INT_MAX
 
 routes = routes_for("bridge")

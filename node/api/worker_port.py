@@ -23,7 +23,7 @@ from comity.node.home.worker_certificates import load_into, server_files
 from comity.node.home.workers import token_of
 from comity.node.telemetry.metrics_facts import Facts
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 CONNECTIONS_MAX: Final = 512
 """The number of connections: one for each step on other hosts that waits for its decision or is answered now."""

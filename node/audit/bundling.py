@@ -8,10 +8,10 @@ from typing import Any, Final, cast
 import msgspec
 
 from comity.attestation.authority.epochs import chain
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.store.history import History, Stored
-from comity.protocol.bundle import closure, governing_bodies
 from comity.protocol.errors import StoreError
+from comity.protocol.exchange.bundle import closure, governing_bodies
 from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX
 
 BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8

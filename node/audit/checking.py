@@ -18,17 +18,18 @@ import msgspec
 
 from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit import first_form, matters
+from comity.node.audit import matters, rows_v1
 from comity.node.audit.bundling import Held
 from comity.node.audit.completeness import derive
 from comity.node.audit.coverage import NAMED_MAX
 from comity.node.audit.findings import Findings
 from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, Verified, verified_bundle, wrong
 from comity.node.audit.log_files import Stated
+from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
-from comity.node.audit.past import Past
-from comity.node.audit.requests import Matter
+from comity.node.audit.past_governance import Past
 from comity.node.audit.rows import Row, in_words
+from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
 from comity.node.audit.tables import (
     UNPROVED,
@@ -42,11 +43,10 @@ from comity.node.audit.tables import (
     sheet_line,
 )
 from comity.node.audit.tally import Tally
-from comity.node.audit.verdict import Verdict
 from comity.node.store.history import Stored
+from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.errors import VerificationError
-from comity.protocol.identifiers import sha256
-from comity.protocol.state import TAKING_BACK
+from comity.protocol.writing.identifiers import sha256
 
 _QUOTED_MAX: Final = 80
 """Characters of a differing line that an error quotes."""
@@ -187,7 +187,7 @@ class _Checking:
         self._about = self._against = matters.by_subject(())
         self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
         self._findings = Findings(self._past, self._against)
-        self.result.notes |= dict.fromkeys([first_form.NOTE] if audit.v == 1 else [])
+        self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 
     def compare(self, rows: list[Row]) -> None:
         """Compare the rows of one matter."""
@@ -201,7 +201,7 @@ class _Checking:
         audit, matter = self.result.audit, self._matter(rows[0])
         today = matter.rows(self._past, self._findings)
         if audit.v == 1:
-            self._take(rows, first_form.rows_of(matter, self._past, self._findings))
+            self._take(rows, rows_v1.rows_of(matter, self._past, self._findings))
         left = today if audit.v == 1 else self._take(rows, today)
         of_asset: dict[str, list[Row]] = {}
         for row in rows:
@@ -212,7 +212,7 @@ class _Checking:
                 raise wrong(
                     f"{LINES} leaves out a row of {row.asset} under {record[:16]}: {row.outcome} at {row.at}"
                 )
-            if first_form.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
+            if rows_v1.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
                 self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row)}")
 
     def require_no_other_files(self) -> None:

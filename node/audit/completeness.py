@@ -28,19 +28,19 @@ from comity.node.audit.log_files import (
     roots_of,
     scratch,
 )
+from comity.node.audit.log_verdict import Late, Log, Verdict
 from comity.node.audit.missing_rows import add_missing_rows
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
-from comity.node.audit.verdict import Late, Log, Verdict
 from comity.node.audit.witnesses import confirm, read_witnesses
 from comity.node.store.history import Stored
-from comity.protocol.control import number_in
+from comity.protocol.bodies.control_changes import number_in
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_PAST_S, LATE_S
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.toml_values import date_of
 
 
 def controls_among(records: Iterable[Stored], past: Past) -> list[Stored]:

@@ -10,8 +10,8 @@ import msgspec
 from comity.node.client.audit_forms import MissingIntent, VotesChecked
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import ASK_PAST_S
-from comity.protocol.spelling import assets_as_written
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.toml_values import date_of
 
 NAMED_MAX: Final = 1_000
 """Findings that are named. Further ones are counted."""

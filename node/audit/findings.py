@@ -17,18 +17,18 @@ from comity.attestation.judgement.recognition import vouchings
 from comity.attestation.judgement.reporting_rights import Speakers, is_report, may_report, way_up
 from comity.attestation.judgement.reviews import Counted
 from comity.attestation.machines.releasing import COPY_DECLINED
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.history import Stored
-from comity.protocol.contradictions import RULES
+from comity.protocol.bodies.contradictions import RULES
+from comity.protocol.bodies.execution import ItemClass, Permit, Vote
+from comity.protocol.deciding.code_reviews import AUTHORED, OUTCOMES
+from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import ItemClass, Permit, Vote
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.reviews import AUTHORED, OUTCOMES
-from comity.protocol.spelling import assets_as_written
-from comity.protocol.state import TAKING_BACK
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import AnyRecord
 
 About = Callable[[bytes], Sequence[Stored]]
 ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verification", "misbehaviour")

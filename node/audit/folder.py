@@ -26,12 +26,12 @@ from comity.attestation.bundles.roots import Roots
 from comity.node.audit.bundling import Bundler
 from comity.node.home.owner_files import read_file
 from comity.node.store.history import History, Stored, as_stored
-from comity.protocol.bundle import BundleForm
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.execution import Observation
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import sha256
+from comity.protocol.exchange.bundle import BundleForm
 from comity.protocol.limits import BUNDLE_BYTES_MAX
+from comity.protocol.writing.identifiers import sha256
 
 STATEMENT: Final = "statement.json"
 PROOF: Final = "statement.bundle"

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from comity.node.audit.log_files import Stated
+from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Part
-from comity.node.audit.verdict import Verdict
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 _QUESTIONS: Final[dict[Part, str]] = {
     "enforced": "Rules were enforced",

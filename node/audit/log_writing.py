@@ -40,9 +40,9 @@ from comity.node.client.audit_forms import Checkpointed
 from comity.node.store.history import Stored, heading_of
 from comity.node.store.period_scan import PeriodScan
 from comity.node.store.scan import Scan
+from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.errors import DecodeError
-from comity.protocol.kinds import KINDS
-from comity.protocol.state import TAKING_BACK
+from comity.protocol.writing.kinds import KINDS
 
 
 class LogWriter:

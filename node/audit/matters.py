@@ -8,12 +8,12 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.deletions import DELETED
 from comity.attestation.machines.releasing import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
 from comity.node.audit.findings import ADVERSE, About
-from comity.node.audit.past import Find
-from comity.node.audit.requests import ABOUT_COPIES, Matter, named_by
+from comity.node.audit.past_governance import Find
+from comity.node.audit.rows_from_records import ABOUT_COPIES, Matter, named_by
 from comity.node.client.look_forms import LOOKED
 from comity.node.store.history import Heading, History, Stored
-from comity.protocol.execution import Actuation, Ask
-from comity.protocol.governance import Credential
+from comity.protocol.bodies.execution import Actuation, Ask
+from comity.protocol.bodies.governance import Credential
 from comity.protocol.limits import ASK_AGE_S_MAX
 
 READ_MAX = 20_000

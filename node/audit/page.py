@@ -21,14 +21,14 @@ from comity.node.audit.headline import (
     notes_on_witnesses,
     proofs,
 )
+from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of
 from comity.node.audit.statement import Audit
 from comity.node.audit.tally import TOTALS, Tally
 from comity.node.audit.templates import Demand
-from comity.node.audit.verdict import Verdict
 from comity.node.messages.version_states import NOT_REACHED
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 GROUPS_MAX: Final = 50
 """Lines of a table that counts rows."""

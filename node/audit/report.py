@@ -12,10 +12,11 @@ from comity.node.audit import matters as found
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.completeness import derive
 from comity.node.audit.findings import Findings
+from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
-from comity.node.audit.past import Past
-from comity.node.audit.requests import Matter
+from comity.node.audit.past_governance import Past
 from comity.node.audit.rows import Row
+from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit
 from comity.node.audit.tables import (
     RULE_KINDS,
@@ -29,10 +30,9 @@ from comity.node.audit.tables import (
     sheet_line,
 )
 from comity.node.audit.tally import Tally
-from comity.node.audit.verdict import Verdict
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.spelling import asset_spelled
 
 
 class Writer:

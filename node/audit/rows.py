@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from comity.protocol.extracts import source_of
-from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.writing.identifiers import PRODUCTION
 
 OUTCOMES: Final = {
     "execute": "permitted",

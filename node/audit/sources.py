@@ -15,7 +15,7 @@ from comity.attestation.bundles.offline import Told
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.coverage import Coverage, check_votes, uncovered
 from comity.node.audit.folder import ROOTS, Statement, sign
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.client import NodeError
 from comity.node.client.audit_forms import AuditClient, Checkpointed, VotesChecked
 from comity.node.coalition.founding import certificate_for

@@ -11,7 +11,7 @@ from typing import Final
 from comity.node.audit.coverage import Coverage
 from comity.node.audit.folder import STATEMENT, Statement, decoded, wrong
 from comity.node.audit.log_files import OBSERVATIONS, Stated
-from comity.node.audit.question import Question
+from comity.node.audit.row_filter import Question
 from comity.node.store.history import Heading
 
 FORM: Final = 5

@@ -14,7 +14,7 @@ from comity.node.audit.sheets import MARK, line_of
 from comity.node.audit.statement import LINES, Audit
 from comity.node.client.plain_values import plain
 from comity.node.store.history import Stored
-from comity.protocol.governance import Epoch
+from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 UNPROVED: Final = "No bundle proves this row."

@@ -6,11 +6,11 @@ from collections import Counter
 from typing import Final
 
 from comity.node.audit.old_versions import OldVersions
-from comity.node.audit.question import Question
+from comity.node.audit.row_filter import Question
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of
 from comity.node.audit.templates import Demand, templates
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 SHOWN_MAX: Final = 1_000
 _USUAL: Final = ("execute", "voted")

@@ -13,16 +13,16 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from comity.node.audit.findings import Findings
-from comity.node.audit.past import Past
-from comity.node.client.observed import Observed
+from comity.node.audit.past_governance import Past
+from comity.node.client.audit_mode import Observed
 from comity.node.facts.audit_mode import AuditMode, audit_modes
 from comity.node.store.history import Stored
-from comity.protocol.control import CONTROLS, number_in
-from comity.protocol.governance import Credential
-from comity.protocol.kinds import kinds_with
-from comity.protocol.spelling import assets_as_written, with_article
-from comity.protocol.state import TAKING_BACK
-from comity.protocol.toml_values import date_of
+from comity.protocol.bodies.control_changes import CONTROLS, number_in
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.writing.spelling import assets_as_written, with_article
+from comity.protocol.writing.toml_values import date_of
 
 Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
 """The parts of the headline."""

@@ -11,13 +11,13 @@ import msgspec
 
 from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
 from comity.node.audit.matters import READ_MAX
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.audit.sheets import MARK, line_of
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import History, Stored
-from comity.protocol.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.writing.spelling import assets_as_written
 
 LINES: Final = "usage.jsonl"
 CSV: Final = "usage.csv"

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from comity.attestation.logs.notes import Verifier
 from comity.node.audit.log_files import Mark, Stated, bounds, headers_of
+from comity.node.audit.log_verdict import Confirmation, Verdict, Witness
 from comity.node.audit.statement import Audit
-from comity.node.audit.verdict import Confirmation, Verdict, Witness
-from comity.protocol.governance import Epoch
+from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 
 def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> None:

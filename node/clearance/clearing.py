@@ -14,9 +14,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.worker import running_call
 from comity.node.facts.permit_use import unused_permit
 from comity.node.facts.results import Made
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Intent
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 U = TypeVar("U", bound=Use)
 _NOT_ARRIVED: Final = ("lineage_missing", "start_missing", "epoch_unknown")

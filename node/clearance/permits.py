@@ -16,7 +16,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.facts.lists import lists_named, require_lists
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.messages.terms import cause_form
-from comity.protocol.execution import Actuation, Ask, Start, Vote
+from comity.protocol.bodies.execution import Actuation, Ask, Start, Vote
 
 
 def _lapsed(core: CoalitionCore, reason: str) -> Unmet:

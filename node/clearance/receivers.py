@@ -13,11 +13,11 @@ from comity.node.clearance.request import Lack, Request, Unmet, Use
 from comity.node.client.forms import TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.vouching import owners_withdrawn
+from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import governance_in
-from comity.node.facts.entitlements import credential_of
 from comity.node.facts.questions import why_not_taken
 from comity.node.facts.results import Made, sharing, why_outdated, why_replaced
-from comity.node.facts.unconfirmed import approvers_waiting
+from comity.node.facts.unconfirmed_restore import approvers_waiting
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
 from comity.node.messages.escaping import named

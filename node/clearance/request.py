@@ -13,11 +13,11 @@ from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.facts.results import Made, is_result, lacking_for, merged
 from comity.node.facts.versions import findings_against, with_twins
-from comity.protocol.execution import Intent, Permit
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.writing.verified import VerifiedRecord
 
 Use: TypeAlias = Literal[
     "read", "check", "copy", "own_key", "partner_key", "values",

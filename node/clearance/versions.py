@@ -15,10 +15,10 @@ from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import must_be_sealed
-from comity.node.facts.unconfirmed import waiting
+from comity.node.facts.unconfirmed_restore import waiting
 from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
 from comity.node.messages.terms import cause_form
-from comity.protocol.execution import Intent
+from comity.protocol.bodies.execution import Intent
 
 _CHECK_FAILED: Final = "observation_failed"
 

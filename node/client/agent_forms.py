@@ -12,8 +12,8 @@ import msgspec
 
 from comity.node.client.answers import IntentSummary
 from comity.node.client.governance_answers import CredentialEntry
-from comity.protocol.extracts import STATEMENT_CHARS_MAX
-from comity.protocol.identifiers import sha256
+from comity.protocol.deciding.extracts import STATEMENT_CHARS_MAX
+from comity.protocol.writing.identifiers import sha256
 
 JOB: Final = "mcp"
 """The job of an agent's tickets."""

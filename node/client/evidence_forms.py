@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 from comity.node.client.problems import id_in_form
 
 if TYPE_CHECKING:
-    from comity.protocol.execution import ContextMeasurement
+    from comity.protocol.bodies.execution import ContextMeasurement
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class ContextForm:
         Raises:
             Refused: a digest is malformed.
         """
-        from comity.protocol.execution import ContextMeasurement
+        from comity.protocol.bodies.execution import ContextMeasurement
 
         return ContextMeasurement(
             python=self.python[:255],

@@ -18,8 +18,8 @@ from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.column_classes import names_without
-from comity.protocol.ways import Way
+from comity.protocol.deciding.column_classes import names_without
+from comity.protocol.deciding.ways import Way
 
 ParameterForm: TypeAlias = int | str
 ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
@@ -167,7 +167,7 @@ class SourcesForm:
         Raises:
             Refused: `form_invalid`.
         """
-        from comity.protocol.reviews import list_digest, source_digest
+        from comity.protocol.deciding.code_reviews import list_digest, source_digest
 
         wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
         used = {at for positions in wanted.values() for at in positions}

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import Heading
+from comity.protocol.exchange.sealing import Heading
 
 Keys: TypeAlias = dict[Heading, bytes]
 """The key for each heading that a file may have."""

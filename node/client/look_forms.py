@@ -8,7 +8,7 @@ from typing import Final, TypedDict
 import msgspec
 
 from comity.node.client.answers import RequestFact
-from comity.protocol.sealing import Heading
+from comity.protocol.exchange.sealing import Heading
 
 LOOKED: Final = "looked"
 """The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""

@@ -70,7 +70,7 @@ from comity.node.client.node_errors import (
     TokenWrongError,
     problem_of,
 )
-from comity.node.client.process_lock import how_to_stop
+from comity.node.host.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 

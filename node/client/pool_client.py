@@ -23,10 +23,10 @@ from comity.node.client.pool_forms import (
     SiteAnswer,
 )
 from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.pooling.figure_tables import FigureTable
 from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
 
 READ_S: Final = 600.0
 """The time in which a site reads an offered table."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.protocol.errors import ComityError
-from comity.protocol.identifiers import DIGEST_BYTES
+from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 NAMED_MAX: Final = 16
 """Names of one kind that a message lists."""

@@ -9,8 +9,8 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.answers import DecisionDetails, IntentDetails, Term, WaitingSummary
 from comity.node.client.code_forms import CodeStatement
-from comity.node.client.engine_types import Enforced
 from comity.node.client.version_answers import AuthorityMark, VouchedData, WrongVersionDetails
+from comity.protocol.bodies.engine_media_types import Enforced
 
 # Why
 

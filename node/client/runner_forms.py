@@ -26,12 +26,12 @@ from comity.node.client.forms import (
     TermForm,
 )
 from comity.node.client.look_forms import Look, LookPart
-from comity.node.client.memory_folder import memory_folder
 from comity.node.client.pool_forms import OfferForm
+from comity.node.host.memory_folder import memory_folder
 from comity.protocol.errors import ComityError
-from comity.protocol.identifiers import sha256
 from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.pooling.terms import Terms
+from comity.protocol.writing.identifiers import sha256
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
 """Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""

@@ -1,4 +1,4 @@
-"""The entries of a list that a reader wants, as the query of a request. `node/views/listings.py` applies it."""
+"""The entries of a list that a reader wants, as the query of a request. `node/views/paging.py` applies it."""
 
 from __future__ import annotations
 

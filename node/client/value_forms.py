@@ -6,7 +6,7 @@ import hashlib
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from comity.node.client.earlier_values import Earlier, Replaced
+from comity.protocol.deciding.replaced_values import Earlier, Replaced
 
 LISTED_BYTES: Final = 16
 """Bytes of the hash of one entry of a list."""

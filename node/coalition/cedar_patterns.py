@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.attestation.policy.releases import class_within
-from comity.protocol.extracts import EXTRACTS
-from comity.protocol.governance import AssetRule
-from comity.protocol.identifiers import patterns_overlap
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.deciding.extracts import EXTRACTS
+from comity.protocol.writing.identifiers import patterns_overlap
 
 
 def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str, below: str = "") -> str:

@@ -33,14 +33,22 @@ from comity.attestation.bundles.roots import Roots, roots_at
 from comity.node.home.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
 from comity.node.home.owner_files import PUBLIC, read_file, write_file
 from comity.node.store.rows import coalition_of
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import Epoch, Member, NodeCertificate, PublicKey
-from comity.protocol.identifiers import MemberId, Natural, ShortText, SpiffeId, Timestamp, has_form, member_of
-from comity.protocol.kinds import KINDS
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.toml_document import (
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.identifiers import (
+    MemberId,
+    Natural,
+    ShortText,
+    SpiffeId,
+    Timestamp,
+    has_form,
+    member_of,
+)
+from comity.protocol.writing.kinds import KINDS
+from comity.protocol.writing.toml_document import (
     COALITION,
     Field,
     Key,
@@ -49,7 +57,7 @@ from comity.protocol.toml_document import (
     Written,
     parse_toml,
 )
-from comity.protocol.toml_values import (
+from comity.protocol.writing.toml_values import (
     DATE,
     DIGEST,
     KEY,

@@ -28,17 +28,17 @@ from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.facts.bounds import in_words
-from comity.protocol.column_classes import PLAIN, key_in_policy, keys_of
-from comity.protocol.editions import BOUNDS, Edition, engine_for, excess
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
+from comity.node.facts.record_limits import in_words
+from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
+from comity.protocol.deciding.column_classes import PLAIN, key_in_policy, keys_of
+from comity.protocol.deciding.editions import BOUNDS, Edition, engine_for, excess
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_AHEAD_S, MEMBERS_MAX, POLICIES_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.toml_values import date_of
 
 CERTIFICATE_DAYS: Final = 365
 """How long the certificate of a node is valid by default."""

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from comity.attestation.policy.masking_lint import columns_named
 from comity.attestation.policy.obligation_lint import (
     compared_columns,
     count_doubt,
@@ -22,19 +23,18 @@ from comity.attestation.policy.obligation_lint import (
     person_doubt,
 )
 from comity.attestation.policy.releases import class_within
-from comity.attestation.policy.value_doubts import columns_named
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.client.sql.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.warnings import FileWarning, warning_at
 from comity.node.home.owner_files import read_file, read_toml
+from comity.node.sql_tracing.dbt_manifest import DbtStatement, DbtTable, dbt_tables
+from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.outcome import Obligation
-from comity.protocol.spelling import column_spelled
-from comity.protocol.toml_document import Key
-from comity.protocol.value_obligations import PSEUDONYM
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.writing.toml_document import Key
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""

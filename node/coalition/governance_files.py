@@ -32,11 +32,7 @@ from comity.node.coalition.rule_lines import STANDARD_SENTENCES, Lines, compile_
 from comity.node.coalition.table_terms import entries_for, read_tables
 from comity.node.coalition.warnings import FileWarning, warnings_among
 from comity.node.home.owner_files import read_file, read_toml
-from comity.protocol.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
-from comity.protocol.encoding import Form, encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import ConfigError
-from comity.protocol.governance import (
+from comity.protocol.bodies.governance import (
     AssetRule,
     AuthorityClass,
     ColumnClass,
@@ -47,19 +43,23 @@ from comity.protocol.governance import (
     Release,
     Taxonomy,
 )
-from comity.protocol.identifiers import (
-    AssetPattern,
-    has_form,
-)
+from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
+from comity.protocol.deciding.ways import least_harmful_first
+from comity.protocol.errors import ConfigError
 from comity.protocol.limits import (
     ROOTS_BYTES_MAX,
     SALT_BYTES,
     STRING_BYTES_MAX,
 )
-from comity.protocol.records import decode_body
-from comity.protocol.spelling import column_spelled, pattern_spelled
-from comity.protocol.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text, parse_toml
-from comity.protocol.ways import least_harmful_first
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import (
+    AssetPattern,
+    has_form,
+)
+from comity.protocol.writing.spelling import column_spelled, pattern_spelled
+from comity.protocol.writing.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text, parse_toml
 
 FILE_BYTES_MAX: Final = 1_048_576
 """A classification of a thousand assets with their columns: as large as a body."""

@@ -7,17 +7,11 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
-from comity.protocol.governance import (
+from comity.protocol.bodies.governance import (
     ColumnClass,
 )
-from comity.protocol.identifiers import (
-    ClassName,
-    Code,
-    MemberId,
-    PartsPerMillion,
-    Recipient,
-    ShortText,
-)
+from comity.protocol.deciding.value_obligations import PERIOD_DAYS_MAX
+from comity.protocol.deciding.ways import WAYS, Way
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
     INT_MAX,
@@ -33,9 +27,15 @@ from comity.protocol.pooling.terms import (
     LeastGroup,
     PerDay,
 )
-from comity.protocol.spelling import column_spelled
-from comity.protocol.value_obligations import PERIOD_DAYS_MAX
-from comity.protocol.ways import WAYS, Way
+from comity.protocol.writing.identifiers import (
+    ClassName,
+    Code,
+    MemberId,
+    PartsPerMillion,
+    Recipient,
+    ShortText,
+)
+from comity.protocol.writing.spelling import column_spelled
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""

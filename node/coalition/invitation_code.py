@@ -13,7 +13,7 @@ import msgspec
 
 from comity.node.client.problems import Refused
 from comity.node.home.address import dial_addresses
-from comity.protocol.identifiers import Digest, MemberId, Timestamp, sha256
+from comity.protocol.writing.identifiers import Digest, MemberId, Timestamp, sha256
 
 PREFIX: Final = "comity1"
 SECRET_BYTES: Final = 16

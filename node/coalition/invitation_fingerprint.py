@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from comity.protocol.governance import Member
+from comity.protocol.bodies.governance import Member
 
 FINGERPRINT_DIGITS: Final = 32
 """An attacker can choose keys in two lists, so a collision is enough. That takes 2**64 tries, and scrypt slows each."""

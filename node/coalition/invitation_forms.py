@@ -16,14 +16,14 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from comity.attestation.authority.signing import Signer, verify_signature
-from comity.node.client.process_lock import LOCK_FILE, has_process
 from comity.node.coalition.cards import Card, format_card, parse_card
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
+from comity.node.host.process_lock import LOCK_FILE, has_process
+from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member
-from comity.protocol.identifiers import MemberId
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
+from comity.protocol.writing.identifiers import MemberId
 
 T = TypeVar("T")
 REQUEST_BYTES_MAX: Final = 32_768

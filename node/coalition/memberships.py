@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from comity.node.client.coalition_choice import COALITIONS_MAX, Belonging, Part, chosen, present
 from comity.node.client.problems import Refused
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.covered_asset_notes import noted, reach_of
 from comity.node.coalition.founding import epoch_of
-from comity.node.coalition.reach_notes import noted, reach_of
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.protocol.errors import ConfigError

@@ -15,10 +15,10 @@ from comity.attestation.authority.signing import merge_signatures
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry, NodeEntry
 from comity.node.coalition.founding import completed
 from comity.node.coalition.verifying import verified
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

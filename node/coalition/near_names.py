@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from comity.node.coalition.protections import Comparison
-from comity.protocol.governance import Policy
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.writing.spelling import assets_as_written
 
 _LETTERS_MIN: Final = 5
 """Shorter names are often one letter apart, such as `cars` and `cats`."""

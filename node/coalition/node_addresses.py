@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
 from comity.node.home.address import dial_address, is_local
-from comity.protocol.governance import Address, NodeCertificate
+from comity.protocol.bodies.governance import Address, NodeCertificate
 from comity.protocol.limits import ADDRESSES_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def stated_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:

@@ -20,12 +20,12 @@ from comity.node.coalition.governance_forms import AssetEntry
 from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.rule_lines import REPLACING, Line
 from comity.node.coalition.table_terms import ENTRIES
-from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_within
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.toml_document import Key, nearest
-from comity.protocol.toml_values import quote
+from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
+from comity.protocol.writing.identifiers import pattern_within
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.toml_document import Key, nearest
+from comity.protocol.writing.toml_values import quote
 
 _NEAR: Final = 0.8
 """How alike a name and its misspelling are, by difflib's ratio."""

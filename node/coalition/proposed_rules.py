@@ -23,12 +23,12 @@ from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.node.home.owner_files import PUBLIC, translated, write_file
-from comity.protocol.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
+from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.deciding.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import column_spelled, pattern_spelled
-from comity.protocol.toml_values import quote
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import column_spelled, pattern_spelled
+from comity.protocol.writing.toml_values import quote
 
 RULES_FILE: Final = "policy.cedar"
 TAXONOMY_FILE: Final = "taxonomy.toml"

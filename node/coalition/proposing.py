@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState, signers_missing
 from comity.attestation.machines.ballots import Ballots
-from comity.attestation.machines.succession import (
+from comity.attestation.machines.next_epoch import (
     DECLINED,
     PROPOSED,
     REASON,
@@ -31,11 +31,11 @@ from comity.node.coalition.founding import signers_of
 from comity.node.core.core import CoalitionCore
 from comity.node.messages.escaping import named
 from comity.node.messages.terms import require_code
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.bodies.governance import Comment, Epoch, Policy
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Comment, Epoch, Policy
 from comity.protocol.limits import SIGNING_S_MAX
-from comity.protocol.verified import is_a
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.verified import is_a
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import EpochProposal, ProposedChange

@@ -17,11 +17,11 @@ from comity.attestation.policy.satisfiability import Premises, certain_from, lik
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.outcome import Mode, Obligation
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
+from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.bodies.outcome import Mode, Obligation
+from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
+from comity.protocol.deciding.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
+from comity.protocol.writing.spelling import column_as_written, column_spelled
 
 DROPPED: Final = "dropped"
 """The class of the columns that a line `drop` names."""

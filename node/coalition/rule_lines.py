@@ -22,7 +22,9 @@ from comity.node.coalition.cedar_patterns import condition_for
 from comity.node.coalition.governance_forms import AssetEntry, Coarseness, GroupEntry, ListEntry
 from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.warnings import FileWarning, warning_at
-from comity.protocol.column_classes import (
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.deciding.column_classes import (
     PLAIN,
     WILDCARD,
     WORDS_MAX,
@@ -31,14 +33,8 @@ from comity.protocol.column_classes import (
     keys_of,
     words_in,
 )
-from comity.protocol.extracts import EXTRACTS, extract_of
-from comity.protocol.governance import AssetRule, ColumnClass, Policy
-from comity.protocol.identifiers import AssetId, Code, has_form, member_of
-from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.outcome import Parameter
-from comity.protocol.spelling import asset_spelled, column_in_term, column_spelled
-from comity.protocol.toml_document import Key, TomlDocument
-from comity.protocol.value_obligations import (
+from comity.protocol.deciding.extracts import EXTRACTS, extract_of
+from comity.protocol.deciding.value_obligations import (
     COARSER,
     CONDITIONS,
     FIXED,
@@ -48,6 +44,10 @@ from comity.protocol.value_obligations import (
     for_columns,
     text_in_term,
 )
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.writing.identifiers import AssetId, Code, has_form, member_of
+from comity.protocol.writing.spelling import asset_spelled, column_in_term, column_spelled
+from comity.protocol.writing.toml_document import Key, TomlDocument
 
 BASE_RULES: Final = """\
 // Rules of the policy in policy.toml. If no permit applies, everything is refused.

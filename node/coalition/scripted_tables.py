@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.coalition.proposed_rules import MadeTable
-from comity.protocol.identifiers import AssetId, has_form
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.identifiers import AssetId, has_form
+from comity.protocol.writing.spelling import asset_spelled
 
 FOLDERS_MAX: Final = 500
 """Folders that are searched, the nearest first. Somebody may run the command in the root of a whole disk."""

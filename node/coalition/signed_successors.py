@@ -22,8 +22,8 @@ from comity.node.coalition.founding import epoch_of, is_by_ballot
 from comity.node.coalition.warnings import FileWarning, warning
 from comity.node.home.home import Home
 from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.envelope import SignedRecord
 
 SIGNED_BYTES_MAX: Final = 1_048_576
 """Some five thousand epochs: a coalition that changes every day has one for more than ten years."""

@@ -12,16 +12,16 @@ from typing import Any, Final, cast, get_args
 
 from msgspec.structs import replace
 
-from comity.attestation.policy.classification import Doubt
+from comity.attestation.policy.classification_lint import Doubt
 from comity.attestation.policy.releases import class_within
 from comity.node.coalition.governance_forms import KeyEntry, MeasureEntry, TableEntry
 from comity.node.messages.escaping import named
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.identifiers import pattern_within
+from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.pooling.records import ANSWERS, POOLED
 from comity.protocol.pooling.terms import EDGES_MAX, Column, ColumnType, Terms
-from comity.protocol.toml_document import Key, TomlDocument, nearest
+from comity.protocol.writing.identifiers import pattern_within
+from comity.protocol.writing.toml_document import Key, TomlDocument, nearest
 
 ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
 _TYPES: Final = get_args(ColumnType)

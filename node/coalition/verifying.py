@@ -12,9 +12,9 @@ from comity.attestation.machines.holdings import Holdings
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import certificate_for, draft_unsigned, epoch_of, require_begun
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
 
 
 @dataclass(frozen=True, slots=True)

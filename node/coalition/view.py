@@ -16,17 +16,17 @@ from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.policy.rules import Written, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
+from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
 from comity.node.coalition.table_terms import terms_in_words
-from comity.node.coalition.tolerance import tolerance
 from comity.node.coalition.verifying import CoalitionStanding, verified
 from comity.node.messages.sentences import need_sentence, obligation_sentence
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Recognition, Taxonomy
+from comity.protocol.bodies.outcome import Need, Obligation
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import AssetRule, Epoch, Policy, Recognition, Taxonomy
-from comity.protocol.outcome import Need, Obligation
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.records import B, decode_body
+from comity.protocol.writing.body_decoding import B, decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 Plain = dict[str, Any]
 

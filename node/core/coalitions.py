@@ -18,22 +18,22 @@ from comity.node.client.coalition_choice import Belonging, Part
 from comity.node.client.problems import Refused
 from comity.node.clock import Clock
 from comity.node.core.batches import in_frames
+from comity.node.core.covered_assets import Reach
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import Outgoing, OutgoingOffer
 from comity.node.core.own_log import OwnLog
-from comity.node.core.reach import Reach
-from comity.node.core.unsettled import Unsettled
+from comity.node.core.versions_to_recheck import Unsettled
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import launch_subject, slot_subject
-from comity.protocol.contradictions import Slot, slot_of
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation
-from comity.protocol.frames import OfferFrame, encode_frame
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.tickets import TicketOfMember
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.contradictions import Slot, slot_of
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.launch_tickets import TicketOfMember
+from comity.protocol.exchange.frames import OfferFrame, encode_frame
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def set_back(renewing: str) -> Refused:

@@ -20,12 +20,12 @@ from comity.attestation.judgement.reviews import is_statement
 from comity.node.client.forms import SourcesForm
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.notes import FileList, KeptSource
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Intent, Observation
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.deciding.code_reviews import CODE_REVIEW, assets_of, list_digest
 from comity.protocol.limits import RELIED_MAX
-from comity.protocol.reviews import CODE_REVIEW, assets_of, list_digest
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 Lists: TypeAlias = Mapping[str, Mapping[str, str] | None]
 """The lists of a source by their digests. None stands for a list that is in the store."""

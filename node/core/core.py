@@ -18,7 +18,7 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.machines.accuser import accuse
 from comity.attestation.machines.acknowledger import acknowledge
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission, Holdings
-from comity.attestation.machines.pursuit import UNDECIDED, WAITING
+from comity.attestation.machines.pending_intent import UNDECIDED, WAITING
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
     AskAgain,
@@ -36,18 +36,18 @@ from comity.attestation.machines.requester_events import (
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
 from comity.attestation.machines.voter import Effect as VoterEffect
+from comity.node.client.audit_mode import Observed
 from comity.node.client.forms import RefusalForm
-from comity.node.client.observed import Observed
 from comity.node.clock import Clock
-from comity.node.core.aftermath import aftermath_to_publish
 from comity.node.core.batches import admit_unharmed
-from comity.node.core.choosing import Choosing
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.code_notes import file_statement, offer_statements, statements_for
-from comity.node.core.crossed import crossed_into, key_of, rows_kept_from
+from comity.node.core.crossings import crossed_into, key_of, rows_kept_from
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
+from comity.node.core.invalidation import aftermath_to_publish
+from comity.node.core.next_epoch import Choosing
 from comity.node.core.outgoing import (
     Changed,
     GovernanceChanged,
@@ -59,18 +59,18 @@ from comity.node.core.outgoing import (
 )
 from comity.node.core.past_intents import UNDER_WAY_MAX, past_intents, past_pursuit
 from comity.node.core.pending_approvals import AskedOfPeople
-from comity.node.core.restored import Restored
+from comity.node.core.restored_credentials import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
 from comity.node.core.vouching import Carried, file_carried, offer_vouchers, read_vouchers
 from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject
-from comity.protocol.contradictions import slot_of
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Actuation, Ask, Intent
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.relied_records import lineage_of
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Actuation, Ask, Intent
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     AskKeysFrame,
     AskVoucherFrame,
     DeclineFrame,
@@ -81,11 +81,11 @@ from comity.protocol.frames import (
     VoteFrame,
     decode_answer,
 )
-from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import RELIED_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 log = structlog.get_logger("comity.node")
 

@@ -16,12 +16,12 @@ from comity.attestation.logs.witness import continues, parse_request, two_histor
 from comity.attestation.machines.nodes_in_force import certificates_in_force
 from comity.node.core.core import CoalitionCore
 from comity.node.store.notes import Cosigned
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.frames import CosignedFrame, CosignFrame
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import member_of
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.exchange.frames import CosignedFrame, CosignFrame
 from comity.protocol.limits import NOTES_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
 

@@ -19,11 +19,11 @@ from comity.gossip.gossip import Gossip, Heard, interval_s
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import News
 from comity.node.core.service import Service
-from comity.protocol.encoding import encode
 from comity.protocol.errors import DecodeError
-from comity.protocol.identifiers import member_of, sha256
+from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
-from comity.protocol.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import member_of, sha256
 
 OTHERS_MAX: Final = 3
 """Nodes that are asked instead of an author that is not connected."""

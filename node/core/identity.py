@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import Signer
-from comity.protocol.governance import PublicKey
+from comity.protocol.bodies.governance import PublicKey
 
 
 class _GuardedKey:

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from comity.node.store.rows import Head
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.frames import AskFrame, encode_frame
-from comity.protocol.notices import SlotHead
+from comity.protocol.exchange.frames import AskFrame, encode_frame
+from comity.protocol.exchange.notices import SlotHead
+from comity.protocol.writing.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,13 +26,13 @@ from comity.node.core.identity import Identity
 from comity.node.store.log_tree import LogTree
 from comity.node.store.notes import KeptCheckpoint, LogRow, Witnessed
 from comity.node.store.queries import Store
-from comity.protocol.control import Control, control_subject
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.control_changes import Control, control_subject
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.execution import Observation
-from comity.protocol.governance import NodeCertificate
 from comity.protocol.limits import COSIGNED_AHEAD_S, COSIGNED_WITHIN_S
-from comity.protocol.outcome import Parameter
+from comity.protocol.writing.envelope import SignedRecord
 
 log = structlog.get_logger("comity.node")
 

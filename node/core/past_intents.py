@@ -15,14 +15,14 @@ from typing import Final, cast
 from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.tally import Undecided, VoteRecord, countable, tally
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, pause_after
+from comity.attestation.machines.pending_intent import UNDECIDED, Pursuit, Standing, pause_after
 from comity.node.core.intent_state import decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow
-from comity.protocol.execution import Ask, Intent, Permit, Refusal, Vote
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.outcome import Cause, Need, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
+from comity.protocol.bodies.execution import Ask, Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.bodies.outcome import Cause, Need, union
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
 UNDER_WAY_MAX: Final = 1_000_000
 """Undecided intents that a process resumes. The earlier process had all of them in memory, too."""

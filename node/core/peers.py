@@ -13,9 +13,9 @@ from comity.attestation.machines.nodes_in_force import (
 from comity.gossip.transport import PEERS_MAX, Fault, Peer, PeerFault, PeerName, Transport
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore
-from comity.protocol.governance import NodeCertificate
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def ends_of(core: CoalitionCore) -> dict[PeerName, int]:

@@ -13,10 +13,10 @@ from typing import Final
 
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.rows import QUERY_ROWS_MAX
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Intent
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 OF_MEMBER_MAX: Final = 200
 """Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""

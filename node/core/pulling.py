@@ -12,7 +12,7 @@ from comity import __version__
 from comity.node.core.batches import next_portion
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Cursor
-from comity.protocol.frames import FeedFrame, PageFrame, encode_frame
+from comity.protocol.exchange.frames import FeedFrame, PageFrame, encode_frame
 
 READ_BY: Final = 2
 """Raise this number when a release takes records that the one before refused. It then reads all records again."""

@@ -16,9 +16,8 @@ from weakref import WeakValueDictionary
 import structlog
 import trio
 
-from comity.attestation.machines.gathering import votes_wait_s
+from comity.attestation.machines.records_for_ask import votes_wait_s
 from comity.gossip.transport import PeerName, RequestError, Transport
-from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
 from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import lost_since, lost_to_ask_for, note_regained, voted_on
@@ -32,10 +31,12 @@ from comity.node.core.outgoing import (
     VouchersWanted,
     Wake,
 )
+from comity.node.core.peer_requests import answer_peer
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.node.core.worker import LANE
+from comity.protocol.deciding.ways import APART
 from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     AnswerFrame,
     AskAnswerFrame,
     FeedFrame,
@@ -46,10 +47,9 @@ from comity.protocol.frames import (
     decode_answer,
     encode_frame,
 )
-from comity.protocol.identifiers import PRODUCTION, member_of
 from comity.protocol.limits import FETCH_IDS_MAX
-from comity.protocol.toml_values import date_of
-from comity.protocol.ways import APART
+from comity.protocol.writing.identifiers import PRODUCTION, member_of
+from comity.protocol.writing.toml_values import date_of
 
 T = TypeVar("T")
 P = ParamSpec("P")

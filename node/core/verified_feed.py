@@ -23,8 +23,8 @@ from comity.attestation.authority.authoring import Author
 from comity.node.store.notes import VerifiedMark
 from comity.node.store.queries import Store
 from comity.node.store.rows import signature_bytes
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
+from comity.protocol.writing.envelope import SignedRecord
 
 MARK_EVERY: Final = 500
 """New records after which the mark moves. So a start verifies about as many records again, which takes a moment."""

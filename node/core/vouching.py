@@ -13,14 +13,14 @@ from comity.attestation.judgement.recognition import Key, classes_behind, keys_i
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.releasing import lets_cross, released
 from comity.node.core.coalitions import BaseCore, C
-from comity.node.core.crossed import crossed_by
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, ItemClass
-from comity.protocol.governance import Recognition
+from comity.node.core.crossings import crossed_by
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
+from comity.protocol.bodies.governance import Recognition
+from comity.protocol.bodies.outcome import Cause, union
+from comity.protocol.deciding.vouchers import VOUCHER, ToVouch, origin_of, stands_for
 from comity.protocol.limits import VOUCHER_S
-from comity.protocol.outcome import Cause, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord
-from comity.protocol.vouchers import VOUCHER, ToVouch, origin_of, stands_for
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 CARRIED: Final = b"versions that are made from a crossing with a voucher"
 """Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""

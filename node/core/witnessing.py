@@ -20,7 +20,13 @@ from comity.node.core.cosigning import certificates, in_force, seen
 from comity.node.core.own_log import SIGN_EVERY_S, Reply
 from comity.node.core.service import Service
 from comity.protocol.errors import DecodeError
-from comity.protocol.frames import CosignedFrame, CosignFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import (
+    CosignedFrame,
+    CosignFrame,
+    ProblemFrame,
+    decode_answer,
+    encode_frame,
+)
 
 LOOK_EVERY_S: Final = 3.0
 """Seconds between two looks at the log. A record does not wake this task, so that it costs a decision nothing."""

@@ -31,7 +31,7 @@ from comity.node.home.owner_files import PUBLIC, write_file
 from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
 from comity.node.maintenance.new_home import NewHome
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 LOOPBACK: Final = "127.0.0.1"
 PORTS: Final = range(20_000, 32_000)

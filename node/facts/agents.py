@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from comity.node.core.core import CoalitionCore
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.rows import DAY_S
+from comity.protocol.bodies.governance import Credential, Suspension
+from comity.protocol.deciding.extracts import extract_of, source_of
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.extracts import extract_of, source_of
-from comity.protocol.governance import Credential, Suspension
-from comity.protocol.identifiers import pattern_within
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.writing.identifiers import pattern_within
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 
 def requests_of(core: CoalitionCore) -> AgentRequests:

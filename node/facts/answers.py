@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import causes_in, mode_without_claim, outcomes_on, permitted_classes
-from comity.attestation.judgement.following import exempt_names
+from comity.attestation.judgement.inherited_classes import exempt_names
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import refused_classes
-from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.pending_intent import Pursuit
 from comity.node.client.forms import (
     LeftOut,
     PermittedOutput,
@@ -24,26 +24,26 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import set_back
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by
+from comity.node.core.crossings import crossed_by
 from comity.node.core.intent_state import decode_state
+from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.code import ASSETS_TOLD_MAX, needs_told
-from comity.node.facts.declined import declined, declined_causes
+from comity.node.facts.declined_approvals import declined, declined_causes
 from comity.node.facts.evidence import is_aging
-from comity.node.facts.unconfirmed import approvers_waiting, term_of
+from comity.node.facts.unconfirmed_restore import approvers_waiting, term_of
 from comity.node.facts.undeclared_columns import classed_keys, with_ended
-from comity.node.facts.unnamed_runs import is_apart
 from comity.node.messages.sentences import with_columns_as_written
 from comity.node.messages.terms import cause_form, need_form, obligation_form
-from comity.protocol.column_classes import WITHOUT_CLASS
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Ask, Claim, Intent, Observation, Permit, Vote
-from comity.protocol.outcome import Cause, Mode, Need, Obligation, indices_of, union
-from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import VerifiedRecord
-from comity.protocol.vouchers import VOUCHER
-from comity.protocol.ways import way_in
+from comity.protocol.bodies.execution import Actuation, Ask, Claim, Intent, Observation, Permit, Vote
+from comity.protocol.bodies.outcome import Cause, Mode, Need, Obligation, indices_of, union
+from comity.protocol.deciding.column_classes import WITHOUT_CLASS
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.vouchers import VOUCHER
+from comity.protocol.deciding.ways import way_in
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
 
 PERMITTED: Final = frozenset({"execute", "restrict"})
 """The outcomes with which a step goes on under a permit."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.attestation.judgement.case import Governance
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.protocol.spelling import asset_spelled, assets_as_written
+from comity.protocol.writing.spelling import asset_spelled, assets_as_written
 
 ADOPTION = ("comity", "adopt")
 """The orchestrator and the step of an intent that brings present data into lineage."""

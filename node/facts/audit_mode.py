@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from comity.protocol.control import number_in
+from comity.protocol.bodies.control_changes import number_in
+from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.outcome import Parameter
 
 _PIECES: Final = tuple(f"patterns_{letter}" for letter in "abcdefghijkl")
 """The parameters that hold the patterns of `audit_mode`. An observation has 16 parameters, and the rest are numbers."""

@@ -11,7 +11,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.messages.catalogue import page_for
 from comity.node.messages.terms import cause_form
-from comity.protocol.outcome import Cause, Mode
+from comity.protocol.bodies.outcome import Cause, Mode
 
 _MODES: Final[Mapping[str, Mode]] = {"refuses": Mode.REFUSE, "defers": Mode.DEFER}
 """By the effect of one of Comity's own causes: the mode that it leads to."""

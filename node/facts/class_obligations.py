@@ -6,8 +6,8 @@ Spec: docs/spec/policy.md section 6.6.
 from __future__ import annotations
 
 from comity.attestation.judgement.claims import PermittedClass
-from comity.protocol.outcome import Obligation
-from comity.protocol.value_obligations import with_class_keys
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.value_obligations import with_class_keys
 
 
 def keyed_obligations(permitted: PermittedClass) -> list[Obligation]:

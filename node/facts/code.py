@@ -22,29 +22,29 @@ from comity.attestation.judgement.reviews import (
     is_person,
     review_problem,
 )
-from comity.attestation.machines.gathering import chain_of
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
 from comity.node.core.code_notes import Lists, files_in, lists_kept, statements_about, statements_for
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.approvers import author_of, classes_held
 from comity.node.facts.assets import named_here
-from comity.node.facts.entitlements import author_of, classes_held
+from comity.node.facts.intent_status import is_open, own_vote
 from comity.node.facts.revocations import state_of
-from comity.node.facts.standings import is_open, own_vote
 from comity.node.messages.escaping import named
 from comity.node.messages.sentences import cause_sentence, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.store.notes import KeptSource
-from comity.protocol.execution import ClassJudgement, Intent, ItemClass, Observation
-from comity.protocol.extracts import ORCHESTRATOR
-from comity.protocol.governance import Credential
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.reviews import AUTHORED, CODE_REVIEW, REVIEWED, assets_of, covers, names_of
-from comity.protocol.spelling import assets_as_written
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import ClassJudgement, Intent, ItemClass, Observation
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.code_reviews import AUTHORED, CODE_REVIEW, REVIEWED, assets_of, covers, names_of
+from comity.protocol.deciding.extracts import ORCHESTRATOR
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import VerifiedRecord
 
 PATHS_MAX: Final = 10
 """Paths of one kind of change that are named. More do not fit into a sentence."""

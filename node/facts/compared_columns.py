@@ -12,22 +12,22 @@ from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
-from comity.attestation.judgement.following import EVERY, Label, naming, plain_keys, unpacked
+from comity.attestation.judgement.inherited_classes import EVERY, Label, naming, plain_keys, unpacked
 from comity.attestation.judgement.lineage import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import state_of, together
+from comity.node.core.crossings import state_of, together
 from comity.node.facts.answers import pursuit_of
 from comity.node.facts.assets import governance_in
-from comity.node.facts.bounds import upgrade_hint
+from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.sealing import inputs_permitted
 from comity.node.facts.undeclared_columns import classes_of_version
-from comity.protocol.column_classes import column_key, keys_of
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Ask, Intent, Permit, Transition
-from comity.protocol.spelling import column_spelled
-from comity.protocol.value_obligations import REPLACEMENTS, columns_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Ask, Intent, Permit, Transition
+from comity.protocol.deciding.column_classes import column_key, keys_of
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
+from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.writing.verified import VerifiedRecord
 
 RECENT_INTENTS: Final = 16
 """Intents for an asset among which its copies are looked up. Runs in parallel, and refused ones, name none."""

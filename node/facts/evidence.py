@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.attestation.judgement.case import Grants
-from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.pending_intent import Pursuit
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.core.challenges import RENEW_S
 from comity.node.core.core import CoalitionCore
-from comity.protocol.editions import Edition
-from comity.protocol.execution import ContextMeasurement, ItemClass
-from comity.protocol.governance import OwnerPolicy
+from comity.protocol.bodies.execution import ContextMeasurement, ItemClass
+from comity.protocol.bodies.governance import OwnerPolicy
+from comity.protocol.deciding.editions import Edition
 
 
 def appraises_devices(core: CoalitionCore) -> bool:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import TypeVar
 
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.verified import AnyRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord
 
 T = TypeVar("T")
 Dated = TypeVar("Dated", bound=SignedRecord | AnyRecord)

@@ -12,7 +12,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import Store
 from comity.node.store.rows import RunRow
 from comity.protocol.errors import StoreError
-from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.writing.identifiers import PRODUCTION
 
 UNHEARD_S_MAX: Final = 86_400
 """If the queue does not ask for a run for a day, the run is forgotten: the orchestrator's storage may be gone. If the

@@ -13,13 +13,13 @@ from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import newest_heads
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.unconfirmed import waiting
+from comity.node.facts.unconfirmed_restore import waiting
 from comity.node.facts.versions import was_in_audit_mode
 from comity.node.messages.escaping import word
-from comity.protocol.execution import Actuation
-from comity.protocol.outcome import Obligation
-from comity.protocol.value_obligations import LISTS
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.value_obligations import LISTS
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 
 def require_lists_of_version(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:

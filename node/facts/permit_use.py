@@ -13,15 +13,14 @@ from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.claims import PermittedItem
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import lacks_signature
-from comity.attestation.machines.gathering import has_approval_set_aside
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.records_for_ask import has_approval_set_aside
 from comity.attestation.machines.voter import build_case
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import replaced
-from comity.node.facts.standings import newest_decision
-from comity.protocol.column_classes import keys_of_name
-from comity.protocol.execution import (
+from comity.node.facts.intent_status import newest_decision
+from comity.protocol.bodies.execution import (
     Actuation,
     Ask,
     ClassJudgement,
@@ -32,8 +31,9 @@ from comity.protocol.execution import (
     Verification,
     Vote,
 )
-from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.deciding.column_classes import keys_of_name
+from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 
 def is_spoken_against(

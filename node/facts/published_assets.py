@@ -9,16 +9,16 @@ from comity.attestation.judgement.adverse import OUT_OF_DATE
 from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import at_hand, standing
-from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.versions import certificate_problems, findings_against
 from comity.node.messages.terms import governance_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.execution import Actuation
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 PARTNER_SLOTS_MAX: Final = 2_000
 """The number of versions in one namespace that are listed. So no member can hide those of another."""

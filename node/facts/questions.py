@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
-from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.pooling import Asked, offers_of, tables_in_force, why_ended
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.results import Made, versions_in
 from comity.node.facts.revocations import state_of
 from comity.node.messages.terms import cause_form
-from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, Question, asset_of
+from comity.protocol.writing.identifiers import PRODUCTION
 
 
 def questions(core: CoalitionCore, *, since: int = 0, asker: str | None = None) -> Iterator[Asked]:

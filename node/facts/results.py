@@ -12,7 +12,7 @@ from dataclasses import astuple
 from itertools import chain, islice
 from typing import Final, TypeAlias
 
-from comity.attestation.machines.aftermath import is_wrong, taken_back, versions_before
+from comity.attestation.machines.invalidation import is_wrong, taken_back, versions_before
 from comity.attestation.machines.pooling import approvals_under, offer_behind
 from comity.attestation.machines.releasing import (
     COPY_DECLINED,
@@ -27,16 +27,16 @@ from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
-from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.versions import was_in_audit_mode, with_twins
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.execution import Actuation, Ask, Observation, Permit
-from comity.protocol.governance import OwnerPolicy, Policy
+from comity.protocol.bodies.execution import Actuation, Ask, Observation, Permit
+from comity.protocol.bodies.governance import OwnerPolicy, Policy
+from comity.protocol.deciding.value_obligations import LISTS
 from comity.protocol.pooling.records import Offer, is_answer
-from comity.protocol.value_obligations import LISTS
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 WAITING_MAX: Final = 16
 """A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""

@@ -12,15 +12,15 @@ from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.machines.acknowledger import reach_of
-from comity.attestation.machines.aftermath import weighed
-from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.invalidation import weighed
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
-from comity.protocol.execution import Actuation, Intent, Observation
-from comity.protocol.governance import Credential, Suspension
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
-from comity.protocol.vouchers import Voucher
+from comity.protocol.bodies.execution import Actuation, Intent, Observation
+from comity.protocol.bodies.governance import Credential, Suspension
+from comity.protocol.deciding.vouchers import Voucher
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import CredentialState, RevocationEntry, RevokedRecord

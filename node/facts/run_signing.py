@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.authority.findings import Finding
-from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
+from comity.node.facts.approvers import credentials_for
 from comity.node.facts.assets import governs
-from comity.node.facts.entitlements import credentials_for
+from comity.node.facts.automation_credentials import realm_under
 from comity.node.facts.held_runs import HeldRun, held_runs
 from comity.node.facts.revocations import state_of
-from comity.node.facts.unnamed_runs import realm_under
 from comity.node.messages.sentences import cause_sentence
-from comity.protocol.execution import Intent
-from comity.protocol.governance import Credential
-from comity.protocol.tickets import ticket_named, tickets_in
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.launch_tickets import ticket_named, tickets_in
+from comity.protocol.writing.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term

@@ -12,10 +12,10 @@ from comity.attestation.policy.releases import checks_versions, class_within
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import ADOPTION
 from comity.node.facts.sealing import inputs_permitted, seals
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Intent, Permit
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.pooling.records import ORCHESTRATOR
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 Permitted = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
 """A step in one of its coalitions."""

@@ -13,18 +13,18 @@ from comity.attestation.policy.releases import class_within
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by
+from comity.node.core.crossings import crossed_by
 from comity.node.facts.assets import ADOPTION
 from comity.node.facts.results import Made
 from comity.node.facts.versions import with_twins
-from comity.protocol.execution import Actuation, Intent, Permit
-from comity.protocol.extracts import source_of
-from comity.protocol.governance import PublicKey
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.bodies.outcome import indices_of
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.exchange.sealing import recipient_statement
 from comity.protocol.limits import KEYS_MAX
-from comity.protocol.outcome import indices_of
-from comity.protocol.sealing import recipient_statement
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def seals(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:

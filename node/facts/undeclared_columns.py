@@ -14,18 +14,25 @@ from dataclasses import replace
 import msgspec
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, naming, unpacked
+from comity.attestation.judgement.inherited_classes import (
+    EVERY,
+    Classed,
+    inherited,
+    listing,
+    naming,
+    unpacked,
+)
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.forms import ClassedKeys, OutputForm, PermittedOutput
 from comity.node.core.core import CoalitionCore
-from comity.protocol.column_classes import column_key, keys_of
-from comity.protocol.contradictions import Slot
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.deciding.column_classes import column_key, keys_of
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import COLUMNS_MAX
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.verified import VerifiedRecord
 
 _Versions = Iterable[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
 

@@ -15,23 +15,23 @@ from comity.attestation.authority.findings import Finding, refuse, version_named
 from comity.attestation.judgement.lineage import actuation_problem
 from comity.attestation.judgement.reporting_rights import Speakers, may_report
 from comity.attestation.judgement.tally import permit_problem
-from comity.attestation.machines.aftermath import weighed
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.invalidation import weighed
 from comity.attestation.machines.stricter_policies import columns_withheld, stricter_since
 from comity.attestation.machines.voter import adverse_to
-from comity.node.client.observed import Observed
+from comity.node.client.audit_mode import Observed
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.core.own_log import placed_controls
 from comity.node.facts.assets import governance_in
 from comity.node.facts.audit_mode import audit_modes
-from comity.node.facts.replaced_since import columns_replaced
+from comity.node.facts.newly_masked_columns import columns_replaced
 from comity.node.messages.terms import obligation_form
-from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start, Verification
-from comity.protocol.relied import lineage_of
-from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start, Verification
+from comity.protocol.deciding.relied_records import lineage_of
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
 VERSIONS_KEPT_MAX: Final = 16_384
 """Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""

@@ -10,10 +10,10 @@ import msgspec
 
 from comity.attestation.authority.signing import key_id
 from comity.node.formats.facts import Json
-from comity.protocol.bundle import Bundle
-from comity.protocol.envelope import PAYLOAD_TYPE, Signature
-from comity.protocol.governance import Epoch, PublicKey
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.governance import Epoch, PublicKey
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import PAYLOAD_TYPE, Signature
 
 
 def envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature]) -> Json:

@@ -17,18 +17,18 @@ from comity.attestation.judgement.claims import (
     outcomes_on,
     read_version,
 )
-from comity.node.client.engine_types import Enforced, enforced
 from comity.node.client.plain_values import plain
 from comity.node.facts.assets import ADOPTION
 from comity.node.messages.terms import cause_form
-from comity.protocol.bundle import Bundle
-from comity.protocol.encoding import Form
-from comity.protocol.envelope import Header, SignedRecord
+from comity.protocol.bodies.engine_media_types import Enforced, enforced
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Permit, Refusal
+from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.execution import Actuation, Content, Intent, Permit, Refusal
-from comity.protocol.outcome import Cause
-from comity.protocol.records import B, DecodedRecord, decoded
-from comity.protocol.spelling import with_article
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing.body_decoding import B, DecodedRecord, decoded
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.envelope import Header, SignedRecord
+from comity.protocol.writing.spelling import with_article
 
 Json: TypeAlias = Any
 

@@ -24,11 +24,11 @@ from comity.node.formats.facts import (
     versions_in,
 )
 from comity.node.messages.pooled import PADDED
-from comity.protocol.bundle import Bundle
-from comity.protocol.envelope import Signature, pre_authentication_encoding
-from comity.protocol.execution import Actuation
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.toml_values import date_of
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing.envelope import Signature, pre_authentication_encoding
+from comity.protocol.writing.toml_values import date_of
 
 PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 

@@ -20,13 +20,13 @@ from comity.node.client.forms import DatasetForm
 from comity.node.core.intent_state import decode_state
 from comity.node.formats.facts import URN, Json, Records, governance, told
 from comity.node.store.queries import Store
-from comity.protocol.contradictions import Slot
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
+from comity.protocol.deciding.extracts import source_of
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
-from comity.protocol.extracts import source_of
-from comity.protocol.identifiers import PRODUCTION, sha256
 from comity.protocol.pooling.figures import EXTRACT_TYPE
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.toml_values import date_of
 
 PRODUCER: Final = f"{URN}producer:{__version__}"
 FACET: Final = "comity_governance"

@@ -22,8 +22,8 @@ from comity.node.formats.facts import (
     name_of,
     versions_in,
 )
-from comity.protocol.bundle import Bundle
-from comity.protocol.toml_values import date_of
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing.toml_values import date_of
 
 _PREFIXES: Final = {"comity": f"{URN}term:"} | {
     name: f"{URN}{name}:" for name in ("record", "work", "crossing", "member", "requester")

@@ -36,8 +36,8 @@ from comity.node.home.address import (
     webhook_url,
 )
 from comity.node.home.owner_files import read_toml, write_file
-from comity.protocol.identifiers import Code, MemberId, SpiffeId, member_of
-from comity.protocol.toml_document import (
+from comity.protocol.writing.identifiers import Code, MemberId, SpiffeId, member_of
+from comity.protocol.writing.toml_document import (
     SETTINGS,
     Field,
     MisfitError,
@@ -46,7 +46,7 @@ from comity.protocol.toml_document import (
     fields_of,
     parse_toml,
 )
-from comity.protocol.toml_values import DIGEST, digest_of, literal, quote
+from comity.protocol.writing.toml_values import DIGEST, digest_of, literal, quote
 
 CONFIG_BYTES_MAX: Final = 65_536
 """Settings written by hand, with addresses of every peer."""

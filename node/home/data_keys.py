@@ -14,7 +14,7 @@ from comity.node.fates import SHARED_KEY
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.writing.identifiers import PRODUCTION
 
 SECRET_BYTES: Final = 32
 _HANDED: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")

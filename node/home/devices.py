@@ -30,8 +30,8 @@ from comity.attestation.authority.signing import P256, key_id, low_s, verify_sig
 from comity.node.home.keystore import load_public
 from comity.node.home.owner_files import read_private
 from comity.node.messages.escaping import visible
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
-from comity.protocol.governance import PublicKey
 
 PIN_VARIABLE: Final = "COMITY_PIN"
 """The PIN of the PKCS#11 token that holds the organization's key."""

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.observed import OBSERVED_FILE, Observed
-from comity.node.client.process_lock import LOCK_FILE
+from comity.node.client.audit_mode import OBSERVED_FILE, Observed
 from comity.node.home.owner_files import write_file
+from comity.node.host.process_lock import LOCK_FILE
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -266,7 +266,7 @@ def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
 
 
 def write_observed(home: Home, observed: Observed) -> None:
-    """Write which assets are under observation. The node and the bridge read it (`comity.node.client.observed`).
+    """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode`).
 
     Raises:
         ConfigError: the file cannot be written.

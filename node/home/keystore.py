@@ -38,8 +38,8 @@ from comity.attestation.authority.signing import (
     key_problem,
 )
 from comity.node.home.owner_files import PUBLIC, read_file, write_file
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import PublicKey
 
 KEY_FILE_BYTES_MAX: Final = 16_384
 """An encrypted Ed25519 key takes some 400 bytes; the largest suite foreseen (ML-DSA-65), some 6,000."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_document import TomlDocument, parse_toml
+from comity.protocol.writing.toml_document import TomlDocument, parse_toml
 
 OWNER_ONLY: Final = 0o600
 PUBLIC: Final = 0o644

@@ -12,9 +12,9 @@ from pathlib import Path
 import trio
 
 from comity.gossip.dialling import Connect, ProxyError, direct_or, tunnel
-from comity.node.client.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
 from comity.node.home.config import Config
 from comity.node.home.tokens import read_secret
+from comity.node.host.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
 from comity.protocol.errors import ConfigError
 
 

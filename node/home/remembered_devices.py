@@ -20,9 +20,9 @@ from comity.node.home.devices import Device
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.node.messages.escaping import visible_word
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import PublicKey
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 DEVICES_BYTES_MAX: Final = 262_144
 """An entry takes some 300 bytes, and an organization has at most 8 keys at a time."""

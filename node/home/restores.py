@@ -10,12 +10,12 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.core.restored import Restore, Restored
+from comity.node.core.restored_credentials import Restore, Restored
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 RESTORES_FILE: Final = "restored.json"
 NOTE_BYTES_MAX: Final = 1_048_576

@@ -18,7 +18,7 @@ from typing import Final
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import secret_id
+from comity.protocol.exchange.sealing import secret_id
 
 SECRET_BYTES: Final = 32
 IDS_BYTES_MAX: Final = 65_536

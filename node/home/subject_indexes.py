@@ -1,6 +1,6 @@
 """The indexes of subjects in a home.
 
-A file is named by its digest, and never changes. `comity.node.client.subject_index` has the format.
+A file is named by its digest, and never changes. `comity.node.subjects.subject_index` has the format.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ from typing import Literal
 
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexPartForm
-from comity.node.client.subject_index import (
+from comity.node.client.value_forms import LISTED_BYTES, LISTED_MAX, ListedValues
+from comity.node.home.data_keys import derived_key
+from comity.node.home.home import Home
+from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated
+from comity.node.subjects.subject_index import (
     HASH_BYTES,
     HEADING_BYTES_MAX,
     INDEX_BYTES_MAX,
@@ -24,12 +28,8 @@ from comity.node.client.subject_index import (
     heading_of,
     keyed,
 )
-from comity.node.client.value_forms import LISTED_BYTES, LISTED_MAX, ListedValues
-from comity.node.home.data_keys import derived_key
-from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 
 def salt_of(start: str, partition: str) -> str:

@@ -10,9 +10,9 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.process_lock import how_to_stop
 from comity.node.home.home import ROLES, Home
 from comity.node.home.owner_files import read_private, write_file
+from comity.node.host.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
 
 TOKEN_BYTES: Final = 32

@@ -17,7 +17,7 @@ import msgspec
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_private, sync_folder, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import AssetPattern, Realm, pattern_matches
+from comity.protocol.writing.identifiers import AssetPattern, Realm, pattern_matches
 
 SECRET_BYTES: Final = 32
 FILE_BYTES_MAX: Final = 65_536

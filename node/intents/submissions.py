@@ -14,15 +14,15 @@ from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.held_runs import held_runs
 from comity.node.facts.run_signing import is_signed, why_refused
-from comity.node.facts.unconfirmed import require_confirmed_author
-from comity.node.intents.runs.holding import remember_ticket
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.node.facts.unconfirmed_restore import require_confirmed_author
+from comity.node.intents.runs.holding_runs import remember_ticket
+from comity.protocol.bodies.execution import Actuation, LaunchTicket
+from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Actuation, LaunchTicket
-from comity.protocol.governance import Credential
-from comity.protocol.kinds import kinds_with
 from comity.protocol.pooling.records import LET_GO, NO_REASON, is_answer
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.kinds import kinds_with
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import TakenRecord

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client.local_node import POLL_S, answers, local_node_at
-from comity.node.client.process_lock import has_process, hold_process_lock
+from comity.node.host.process_lock import has_process, hold_process_lock
 from comity.protocol.errors import ComityError, ConfigError
 
 IDLE_S: Final = 600.0

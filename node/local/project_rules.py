@@ -20,18 +20,18 @@ from comity.node.coalition.governance_files import (
     read_policies,
     read_taxonomy,
 )
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
-from comity.node.coalition.successors import draft_successor
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
 from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.new_coalition import NewCoalition, authority, found_coalition
 from comity.node.maintenance.new_home import NewHome
 from comity.node.signing.hand import Hand, now, passphrase_from
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.deciding.vouchers import VOUCHER
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Policy
-from comity.protocol.reviews import CODE_REVIEW
-from comity.protocol.vouchers import VOUCHER
 
 DAYS: Final = 3_650
 """How long the keys of a local node are valid. Nobody renews them."""

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from comity.node.client.observed import Observed, read_observed
+from comity.node.client.audit_mode import Observed, read_observed
 from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
@@ -29,7 +29,7 @@ log = structlog.get_logger("comity.node")
 
 
 class SignedAuditMode:
-    """The value of `CoalitionCore.observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
+    """A core's `observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
 
     Attributes:
         followed: the wish, the day and the policies for which `signed` was found.

@@ -23,8 +23,8 @@ from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.home.worker_certificates import hosts_in, load_into, server_certificate, trusted_by_workers
 from comity.node.signing.known_names import names_of_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import member_of
-from comity.protocol.toml_document import TomlDocument
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.toml_document import TomlDocument
 
 
 @dataclass(frozen=True, slots=True)

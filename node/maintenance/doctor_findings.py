@@ -12,7 +12,7 @@ from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.home.config import Config
 from comity.node.home.home import Home
-from comity.protocol.governance import PublicKey
+from comity.protocol.bodies.governance import PublicKey
 
 Verdict: TypeAlias = Literal["ok", "warning", "wrong", "not tried"]
 CHECKS: Final = (

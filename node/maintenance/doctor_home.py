@@ -12,16 +12,16 @@ import msgspec
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
+from comity.node.client.audit_mode import read_observed
 from comity.node.client.key_forms import ciphers
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
-from comity.node.client.observed import read_observed
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.governance_names import epoch_warnings
-from comity.node.coalition.successors import ballot_key_of
+from comity.node.coalition.next_epoch_drafts import ballot_key_of
 from comity.node.coalition.verifying import verified
 from comity.node.coalition.view import policies_of
 from comity.node.home.config import Config, read_config
@@ -41,13 +41,13 @@ from comity.node.maintenance.doctor_findings import (
     warning,
     wrong,
 )
-from comity.node.maintenance.renewal import has_dropped_key
+from comity.node.maintenance.key_renewal import has_dropped_key
 from comity.node.messages.escaping import word
-from comity.protocol.editions import engine_for
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.deciding.editions import engine_for
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.records import decode_body
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.toml_values import date_of
 
 CERTIFICATE_DAYS_MIN: Final = 30
 """If fewer days are left, the doctor warns of the certificate: `comity coalition sign` renews it from then on."""

@@ -28,7 +28,7 @@ from comity.node.maintenance.doctor_findings import (
 )
 from comity.node.messages.escaping import word
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 CLOCKS_APART_S: Final = ASK_AHEAD_S
 """Seconds that an ask may lie ahead of a voter's clock. Voters decline asks that are further ahead."""

@@ -11,11 +11,11 @@ from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
-from comity.node.client.process_lock import has_process
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.home import NODE_KEY
+from comity.node.host.process_lock import has_process
 from comity.node.maintenance.doctor_findings import (
     Check,
     DoctorFinding,
@@ -27,9 +27,9 @@ from comity.node.maintenance.doctor_findings import (
 )
 from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import PRODUCTION, sha256
 from comity.protocol.limits import INT_MAX
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.toml_values import date_of
 
 TIMEOUT_S: Final = 10.0
 """A node that needs more seconds to report its state is too busy to be of use."""
@@ -269,7 +269,7 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         said = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
         yield warning("credentials", said, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
-    # (node/facts/unnamed_runs.py).
+    # (node/facts/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
     if not any(row in held for row in for_production or automation):

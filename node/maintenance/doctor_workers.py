@@ -21,7 +21,7 @@ from comity.node.maintenance.doctor_findings import (
 )
 from comity.node.maintenance.doctor_machine import port_problem
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 SOON_S: Final = 14 * 86_400
 """The doctor warns of a certificate or token that ends within two weeks: time enough to bring a new one everywhere."""

@@ -16,10 +16,10 @@ from comity.node.home.devices import KeyName
 from comity.node.home.home import Home
 from comity.node.signing.hand import Hand, now
 from comity.node.store.snapshot import records_of_kind
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Actuation, Observation
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Actuation, Observation
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 CLAIM: Final = "foreign_lineage"
 

@@ -22,14 +22,14 @@ from comity.node.coalition.coalition_file import (
     write_coalition,
 )
 from comity.node.coalition.founding import certificate_for, epoch_of
+from comity.node.coalition.next_epoch_drafts import card_in
 from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
-from comity.node.coalition.successors import card_in
 from comity.node.home.home import Home
 from comity.node.home.owner_files import PUBLIC, translated, write_file
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member, NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 if TYPE_CHECKING:
     from comity.node.core.core import CoalitionCore

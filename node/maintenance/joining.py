@@ -7,15 +7,15 @@ from pathlib import Path
 
 from comity.attestation.bundles.roots import require_fingerprint
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
-from comity.node.client.process_lock import has_process
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.covered_asset_notes import reach_of, write_note
 from comity.node.coalition.founding import completed, draft_unsigned
 from comity.node.coalition.memberships import require_new_name
-from comity.node.coalition.reach_notes import reach_of, write_note
-from comity.node.coalition.successors import card_in
+from comity.node.coalition.next_epoch_drafts import card_in
 from comity.node.coalition.verifying import newcomers_of, require_joinable, require_successor, verified
 from comity.node.home.home import Home
+from comity.node.host.process_lock import has_process
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand, now

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from comity.attestation.authority.signing import merge_signatures
-from comity.attestation.machines.succession import Draft
+from comity.attestation.machines.next_epoch import Draft
 from comity.node.coalition.coalition_file import (
     CoalitionFile,
     MemberEntry,
@@ -24,10 +24,10 @@ from comity.node.coalition.coalition_file import (
 )
 from comity.node.coalition.verifying import newcomers_of
 from comity.node.home.home import Home
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 if TYPE_CHECKING:
     from comity.node.core.core import CoalitionCore

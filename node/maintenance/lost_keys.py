@@ -11,12 +11,12 @@ from pathlib import Path
 
 from comity.node.home.devices import KeyName
 from comity.node.home.keystore import load_holder_key
-from comity.node.maintenance.renewal import held_credentials, signed_again
+from comity.node.maintenance.key_renewal import held_credentials, signed_again
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revocation_of
 from comity.node.signing.hand import Hand, credential_body, whole_subject
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from comity.node.maintenance.new_home import NewHome, make_home
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import Hand, now, passphrase_from
 from comity.node.signing.publications import owner_policy_record
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Taxonomy
+from comity.protocol.bodies.governance import Taxonomy
+from comity.protocol.writing.envelope import SignedRecord
 
 AUTOMATION: Final = "automation/dagster"
 

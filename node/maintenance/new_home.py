@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comity.attestation.authority.signing import SigningKey
-from comity.node.client.observed import EVERYTHING, Observed
+from comity.node.client.audit_mode import EVERYTHING, Observed
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.home.address import is_local, listen_address
 from comity.node.home.config import Config, write_config
@@ -25,8 +25,8 @@ from comity.node.home.keystore import (
 from comity.node.home.remembered_devices import remember
 from comity.node.home.tokens import make_tokens
 from comity.node.maintenance.own_address import published
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import PublicKey
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.process_lock import has_process
 from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
 from comity.node.home.address import bind_problem, dial_addresses, is_local, listen_address
 from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_toml, write_file
+from comity.node.host.process_lock import has_process
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_document import with_value
-from comity.protocol.toml_values import literal
+from comity.protocol.writing.toml_document import with_value
+from comity.protocol.writing.toml_values import literal
 
 NONE: Final = "none"
 """The value of `--address` for a node that only dials out."""

@@ -11,13 +11,13 @@ import msgspec
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
-from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.obligation_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.memberships import Membership, memberships
-from comity.node.core.restored import Restore, TakenBack, carried_over, taken_back_in, unconfirmed
+from comity.node.core.restored_credentials import Restore, TakenBack, carried_over, taken_back_in, unconfirmed
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import Home
 from comity.node.home.restores import confirming, read_restores, undone_by, write_restores
@@ -26,13 +26,13 @@ from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import now
 from comity.node.store.history import history
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.governance import Credential, Suspension
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.value_obligations import LISTS
 from comity.protocol.errors import ComityError
-from comity.protocol.governance import Credential, Suspension
-from comity.protocol.spelling import asset_spelled, assets_as_written
-from comity.protocol.toml_values import date_of
-from comity.protocol.value_obligations import LISTS
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.spelling import asset_spelled, assets_as_written
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import VerifiedRecord
 
 _MEMORY_LOST: Final = (
     "The memory of earlier answers to pooled queries is lost: `comity offer` says how to go on."

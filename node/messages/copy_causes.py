@@ -10,9 +10,9 @@ from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
-from comity.protocol.execution import Actuation
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.pooling.records import is_answer, is_for_questions
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 
 _UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"

@@ -12,8 +12,8 @@ from typing import Final
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.messages.catalogue import CausePage, page_for
 from comity.node.messages.escaping import visible_word, word
-from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words
+from comity.protocol.writing.spelling import column_as_written
 
 Parameters = Mapping[str, ParameterForm]
 

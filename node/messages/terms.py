@@ -13,10 +13,10 @@ from comity.node.client.forms import GovernanceForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.messages.escaping import visible_word
 from comity.node.messages.sentences import cause_sentence, need_sentence, obligation_sentence
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.outcome import Cause, Need, Obligation
-from comity.protocol.spelling import assets_as_written, column_spelled
+from comity.protocol.writing.spelling import assets_as_written, column_spelled
 
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 ROWS_BY_MISSING: Final = "rows_by_missing"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.writing.spelling import assets_as_written
 
 if TYPE_CHECKING:
     from comity.attestation.judgement.recognition import Vouching

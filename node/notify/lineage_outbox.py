@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from comity.node.client.forms import ActuationAnswer, ActuationForm, DatasetForm, FailureAnswer, FailureForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.notes import Dataset, Failure, Outbox
-from comity.protocol.encoding import pack
-from comity.protocol.execution import Actuation, Permit, Start
-from comity.protocol.verified import only
+from comity.protocol.bodies.execution import Actuation, Permit, Start
+from comity.protocol.writing.encoding import pack
+from comity.protocol.writing.verified import only
 
 RECORDS_TOGETHER: Final = 32
 """Records after which the position is stored. After a crash, the events of so many records may be sent again."""

@@ -18,15 +18,15 @@ import trio
 
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.node.facts.standings import is_open, standing_of
+from comity.node.facts.intent_status import is_open, standing_of
 from comity.node.home.config import Config
 from comity.node.notify.watch import Watch
 from comity.node.notify.webhook import Webhook
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list
-from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import VerifiedRecord
+from comity.node.views.invalidated_versions import own_wrong, wrong_version
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.writing.verified import VerifiedRecord
 
 Event: TypeAlias = Literal["waits", "held", "declined", "refused", "decided", "taken_back", "marked"]
 Json: TypeAlias = Any

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
 from comity.node.views.lineage import ANCESTORS_MAX, lineage
-from comity.protocol.spelling import column_as_written
+from comity.protocol.writing.spelling import column_as_written
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import MadeVersion

@@ -24,16 +24,16 @@ from starlette.types import Receive, Scope, Send
 
 from comity.node.agents.runners import Runners
 from comity.node.api.app import application
-from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
 from comity.node.api.operations import Operations
+from comity.node.api.request_coalition import cores_knowing
 from comity.node.api.socket_server import open_port, serve
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
+from comity.node.core.agent_sql import statement_shown
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
-from comity.node.core.statements import statement_shown
-from comity.node.facts.entitlements import approvals_by, held_by
+from comity.node.facts.approvers import approvals_by, held_by
 from comity.node.home.login_provider import RETURN_PATH, Provider
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.watch import Watch
@@ -53,8 +53,8 @@ from comity.node.views import agents as agent_views
 from comity.node.views import node_state as views
 from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
-from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 
 CONNECTIONS_MAX: Final = 128
 """Browsers keep up to six connections each: one for the stream of events, and the others for requests."""

@@ -13,10 +13,10 @@ from typing import Any, Final, TypeAlias
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
 from comity.node.views.node_state import outcome_of
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Intent, Permit
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 Json: TypeAlias = Any
 

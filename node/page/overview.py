@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import trio
 
-from comity.attestation.judgement.following import labels_of, listing, packed
+from comity.attestation.judgement.inherited_classes import labels_of, listing, packed
 from comity.node.api.context import in_turns
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.coalition.proposing import proposals
@@ -20,23 +20,23 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import Seen
 from comity.node.core.service import Service
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.fair_shares import fair_share
-from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of
 from comity.node.views import node_state
 from comity.node.views.credential_ends import NOTICE_S, credential_ends
-from comity.node.views.listings import LISTED_MAX, newest_stored
+from comity.node.views.invalidated_versions import own_wrong
 from comity.node.views.outflow import Exit, Outflow
-from comity.node.views.wrong_versions import own_wrong
-from comity.protocol.column_classes import PLAIN
-from comity.protocol.execution import Actuation
-from comity.protocol.extracts import source_of
+from comity.node.views.paging import LISTED_MAX, newest_stored
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.column_classes import PLAIN
+from comity.protocol.deciding.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.spelling import column_as_written
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import is_decision
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import is_decision
 
 DAYS: Final = 30
 """The days that the page looks back. The uses of each asset, and a report, go further."""

@@ -22,7 +22,7 @@ from comity.node.core.service import Service
 from comity.node.facts.versions import held_version
 from comity.node.pooling import showing
 from comity.node.pooling.site import Site
-from comity.protocol.execution import Actuation
+from comity.protocol.bodies.execution import Actuation
 
 
 def question_routes(

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents.looks import SETUP, look
+from comity.node.agents.result_rows import SETUP, look
 from comity.node.agents.runners import Runners
 from comity.node.api.context import id_of, json_answer
 from comity.node.api.operations import Operations

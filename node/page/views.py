@@ -12,24 +12,24 @@ from comity.node.client.coalition_choice import label
 from comity.node.client.problems import Refused
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.approvers import credentials_for, entitled, entitlements
 from comity.node.facts.code import review_helps
-from comity.node.facts.declined import classes_wanted
-from comity.node.facts.entitlements import credentials_for, entitled, entitlements
+from comity.node.facts.declined_approvals import classes_wanted
+from comity.node.facts.intent_status import inputs_shown, newest_decision
 from comity.node.facts.run_signing import signable
-from comity.node.facts.standings import inputs_shown, newest_decision
 from comity.node.messages.catalogue import pages
 from comity.node.messages.commands import NEED_COALITION
 from comity.node.messages.escaping import word
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list
-from comity.node.views.listings import newest_stored
+from comity.node.views.invalidated_versions import own_wrong, wrong_version
+from comity.node.views.paging import newest_stored
 from comity.node.views.request_facts import request_facts
 from comity.node.views.why import why
-from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.governance import Credential
-from comity.protocol.reviews import CODE_REVIEW
-from comity.protocol.verified import is_a, is_decision
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.writing.verified import is_a, is_decision
 
 Json: TypeAlias = Any
 

@@ -32,7 +32,7 @@ from comity.node.home import pool_files
 from comity.node.home.home import Home
 from comity.node.intents.work.copies import releasable_to
 from comity.node.pooling import offers
-from comity.protocol.frames import AnswerFrame
+from comity.protocol.exchange.frames import AnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
 
 RECALLED_MAX: Final = 500

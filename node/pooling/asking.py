@@ -11,7 +11,6 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.pooling import (
     Asked,
     approvals_under,
@@ -20,6 +19,7 @@ from comity.attestation.machines.pooling import (
     question_behind,
     tables_in_force,
 )
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StepForm
@@ -34,17 +34,17 @@ from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.authorities import Defaults, credential_of
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of
 from comity.node.intents.drafting.purposes import common_purpose, require_purpose
 from comity.node.intents.work.sidecars import admit_sidecar
 from comity.node.messages.escaping import visible
-from comity.node.messages.misfits import misfit
+from comity.node.messages.validation_errors import misfit
 from comity.node.pooling.site import Site
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.execution import Actuation
-from comity.protocol.frames import AnswerFrame, AskAnswerFrame, decode_answer, encode_frame
-from comity.protocol.identifiers import member_of
+from comity.protocol.exchange.frames import AnswerFrame, AskAnswerFrame, decode_answer, encode_frame
 from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, Question, asset_of, terms_digest
+from comity.protocol.writing.identifiers import member_of
 
 LEFT_S_MIN: Final = 600
 """A question that ends sooner is asked anew."""

@@ -18,18 +18,18 @@ from comity.node.client.runner_forms import OfferedData
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in, governs
-from comity.node.facts.unnamed_runs import automation_of
+from comity.node.facts.automation_credentials import automation_of
 from comity.node.home import data_keys, pool_files
 from comity.node.home.home import Home
-from comity.node.intents.drafting.authorities import Defaults, credential_of
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of
 from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.messages.misfits import misfit
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Revocation
-from comity.protocol.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
+from comity.node.messages.validation_errors import misfit
+from comity.protocol.bodies.governance import Revocation
 from comity.protocol.pooling.records import Offer, terms_digest
 from comity.protocol.pooling.terms import Terms
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
 
 
 def refused(message: str, hint: str = "") -> Refused:

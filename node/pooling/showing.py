@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.aftermath import out_of_date
+from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.pooling import (
     Asked,
     Offered,
@@ -18,7 +18,7 @@ from comity.attestation.machines.pooling import (
     why_ended,
 )
 from comity.attestation.machines.releasing import recipients
-from comity.node.agents.looks import figures_in
+from comity.node.agents.result_rows import figures_in
 from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import Request
 from comity.node.client.pool_forms import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
@@ -29,10 +29,10 @@ from comity.node.facts.questions import own_asset, own_versions, questions
 from comity.node.facts.versions import held_version
 from comity.node.home import pool_files
 from comity.node.home.home import Home
-from comity.node.intents.work.old_versions import last_withdrawal
+from comity.node.intents.work.out_of_date_versions import last_withdrawal
 from comity.node.pooling import answers, offers
 from comity.node.pooling.answers import Standing
-from comity.protocol.execution import ShareRelease
+from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.pooling.figure_tables import FigureTable
 from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, is_answer
 

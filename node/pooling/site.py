@@ -30,7 +30,7 @@ from comity.node.pooling import answers, offers, showing
 from comity.node.pooling.answers import Standing
 from comity.node.pooling.showing import failure_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.frames import AnswerFrame, AskAnswerFrame
+from comity.protocol.exchange.frames import AnswerFrame, AskAnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, Question
 
 REPLY_S: Final = 2.0

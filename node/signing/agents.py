@@ -25,12 +25,12 @@ from comity.node.home.keystore import author_from_key
 from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now
 from comity.node.signing.known_names import known_names
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Credential, Suspension
-from comity.protocol.identifiers import member_of, pattern_within
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import member_of, pattern_within
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import RevocationEntry

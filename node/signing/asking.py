@@ -19,15 +19,15 @@ from comity.node.client.forms import InputForm, OutputForm
 from comity.node.client.plain_values import plain
 from comity.node.home.owner_files import read_file
 from comity.node.messages.escaping import is_visible
-from comity.node.messages.misfits import misfit
+from comity.node.messages.validation_errors import misfit
 from comity.node.signing.hand import BEFORE_S, body_of, credential_body, decoded, now
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
+from comity.protocol.bodies.governance import Credential, Revocation
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Intent, LaunchTicket, Observation
-from comity.protocol.governance import Credential, Revocation
-from comity.protocol.identifiers import SHOWN, pattern_matches, pattern_within, sha256
 from comity.protocol.limits import NAME_BYTES_MAX, RECORD_BYTES_MAX
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import SHOWN, pattern_matches, pattern_within, sha256
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails

@@ -25,15 +25,22 @@ from comity.node.clock import DAY_S
 from comity.node.signing.asking import shown_intent, withdrawal
 from comity.node.signing.counterparts import credentials_for_run, hands_of, holder_under
 from comity.node.signing.hand import Hand, body_of, credential_body, is_id, is_prefix, now, whole_subject
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.deciding.code_reviews import (
+    AUTHORS_MAX,
+    OUTCOMES,
+    REVIEWED,
+    assets_of,
+    parameters_of,
+    sql_source,
+)
+from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Observation
-from comity.protocol.extracts import ORCHESTRATOR, Statement
-from comity.protocol.identifiers import member_of
 from comity.protocol.limits import SUBJECTS_MAX
-from comity.protocol.outcome import Parameter
-from comity.protocol.reviews import AUTHORS_MAX, OUTCOMES, REVIEWED, assets_of, parameters_of, sql_source
-from comity.protocol.spelling import asset_spelled, assets_as_written, whole_pattern
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.spelling import asset_spelled, assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails

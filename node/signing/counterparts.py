@@ -10,9 +10,9 @@ from comity.attestation.authority.authoring import Author
 from comity.node.coalition.memberships import problems, taken_part_in
 from comity.node.signing.hand import Hand, credential_body, now
 from comity.node.store.snapshot import records_of_kind
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 
 def hands_of(hand: Hand) -> list[Hand]:

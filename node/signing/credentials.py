@@ -24,14 +24,14 @@ from comity.node.clock import DAY_S, HOUR_S
 from comity.node.home.devices import KeyName
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import companion, load_holder_key
-from comity.node.messages.misfits import misfit
+from comity.node.messages.validation_errors import misfit
 from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now, whole_subject
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import Credential, PublicKey, Revocation
+from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.extracts import extract_of
-from comity.protocol.governance import Credential, PublicKey, Revocation
-from comity.protocol.identifiers import Code, has_form, pattern_within
-from comity.protocol.spelling import whole_pattern, with_article
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import Code, has_form, pattern_within
+from comity.protocol.writing.spelling import whole_pattern, with_article
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import RevocationEntry

@@ -24,14 +24,14 @@ from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY, Home, find_ho
 from comity.node.home.keystore import Passphrase, author_from_key, companion, load_public
 from comity.node.home.owner_files import PUBLIC, read_file, write_file
 from comity.node.home.remembered_devices import recalled, remembered, salt_secret
-from comity.protocol.encoding import Form
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import Credential
-from comity.protocol.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
 from comity.protocol.limits import RECORD_BYTES_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
+from comity.protocol.writing.spelling import with_article
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
@@ -166,7 +166,7 @@ class Hand:
         from comity.node.coalition.founding import epoch_of
 
         if self.home.has_several:
-            from comity.node.coalition.reach_notes import reach_of
+            from comity.node.coalition.covered_asset_notes import reach_of
 
             return frozenset(domain for each in self.home.places() for domain in reach_of(each).domains)
         epochs = [epoch for each in self.home.coalitions() for epoch in read_coalition(each.coalition).epochs]
@@ -175,7 +175,7 @@ class Hand:
 
     def domains_told(self) -> frozenset[str]:
         """The domains that a wildcard stands for in a record. Partners learn no members of other coalitions by it."""
-        from comity.node.coalition.reach_notes import reach_of
+        from comity.node.coalition.covered_asset_notes import reach_of
 
         is_shared = self.home.has_several and len(self.coalition().in_force) > 1
         return reach_of(self.home).domains if is_shared else self.domains()
@@ -320,7 +320,7 @@ class Hand:
         """
         from comity.node.client.local_node import answers
         from comity.node.client.node_errors import NodeStartingError
-        from comity.node.client.process_lock import has_process
+        from comity.node.host.process_lock import has_process
 
         end = time.monotonic() + STARTING_S
         while has_process(self.home.path) and not answers(self.home.path):

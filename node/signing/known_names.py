@@ -19,9 +19,9 @@ from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.hand import Hand
+from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.writing.identifiers import pattern_matches
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import Coalition

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
 from comity.node.home.devices import KeyName
@@ -20,9 +20,9 @@ from comity.node.home.workers import list_tokens, revoke
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revoked
 from comity.node.signing.hand import Hand
+from comity.protocol.deciding.ways import APART
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import Realm, has_form
-from comity.protocol.ways import APART
+from comity.protocol.writing.identifiers import Realm, has_form
 
 APART_FOLDER: Final = ".apart"
 """The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""

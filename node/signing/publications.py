@@ -21,16 +21,22 @@ from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.home.owner_files import read_file
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, now
-from comity.protocol.editions import engine_for
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Transition
+from comity.protocol.bodies.governance import (
+    OWNER_POLICY_NAME,
+    Consent,
+    Endorsement,
+    OwnerPolicy,
+    ReferenceValues,
+)
+from comity.protocol.deciding.editions import engine_for
+from comity.protocol.deciding.evidence import Hardware
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.evidence import Hardware
-from comity.protocol.execution import Transition
-from comity.protocol.governance import OWNER_POLICY_NAME, Consent, Endorsement, OwnerPolicy, ReferenceValues
-from comity.protocol.identifiers import ClassName, Digest, has_form
 from comity.protocol.limits import ENDORSEMENT_BYTES_MAX, OWNER_RULES_BYTES_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import ClassName, Digest, has_form
+from comity.protocol.writing.spelling import whole_pattern
 
 STANDING_DAYS_MAX: Final = 3_650
 
@@ -123,7 +129,7 @@ def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list
     """
     from comity.attestation.bundles.engine import ENGINES
     from comity.attestation.evidence.verifying import platform_caveats
-    from comity.protocol.editions import engine_for
+    from comity.protocol.deciding.editions import engine_for
 
     epoch = epoch_of(hand.coalition().epochs[-1])
     if member in epoch.publishers:

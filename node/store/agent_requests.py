@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.protocol.deciding.extracts import Statement
 from comity.protocol.errors import StoreError
-from comity.protocol.extracts import Statement
 
 UNCOUNTED_MAX: Final = 10_000
 """Requests of one agent that are kept although they count against no limit. A loop of them must not fill the disk."""

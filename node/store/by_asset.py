@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.node.store.notes import TableRow
 from comity.node.store.rows import Filed
-from comity.protocol.execution import Actuation, Intent
+from comity.protocol.bodies.execution import Actuation, Intent
 
 FILED_KINDS: Final = ("intent", "actuation")
 

@@ -17,12 +17,12 @@ import msgspec
 
 from comity.node.store.rows import PRUNED, Row, record_of
 from comity.node.store.snapshot import reading
-from comity.protocol.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import Timestamp, has_form, sha256
-from comity.protocol.kinds import KINDS, Kind
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import INT_MAX
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
+from comity.protocol.writing.identifiers import Timestamp, has_form, sha256
+from comity.protocol.writing.kinds import KINDS, Kind
+from comity.protocol.writing.toml_values import date_of
 
 PAGE: Final = 200
 """Records of one read. An intent may have a megabyte."""
@@ -57,7 +57,7 @@ class Heading(msgspec.Struct, frozen=True, gc=False):
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
-    """A record that was verified earlier. It has the attributes that `protocol.bundle.closure` reads.
+    """A record that was verified earlier. It has the attributes that `protocol.exchange.bundle.closure` reads.
 
     Attributes:
         parts: header, signatures and body, as bytes.

@@ -56,7 +56,7 @@ class Regained(TableRow, frozen=True):
 
 
 class BallotsRecalled(TableRow, frozen=True):
-    """The `Store.copied` after which this node has learned again what it had said in ballots (`core/choosing.py`)."""
+    """The `Store.copied` after which this node has learned again what it had said in ballots (`core/next_epoch.py`)."""
 
     table = "ballots_recalled"
     coalition: bytes
@@ -64,7 +64,7 @@ class BallotsRecalled(TableRow, frozen=True):
 
 
 class CarriedOver(TableRow, frozen=True):
-    """The state that other coalitions give a credential after a restore (`core/restored.py`)."""
+    """The state that other coalitions give a credential after a restore (`core/restored_credentials.py`)."""
 
     table = "carried_over"
     credential: bytes

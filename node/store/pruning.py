@@ -21,7 +21,7 @@ from comity.node.store.queries import Store
 from comity.node.store.rows import PRUNED, record_of
 from comity.node.store.statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.writing.envelope import SignedRecord
 
 REMOVED_TOGETHER: Final = 2_000
 """Records of one transaction: a few megabytes."""

@@ -51,10 +51,10 @@ from comity.node.store.rows import (
     withheld_of,
 )
 from comity.node.store.statements import narrowed
-from comity.protocol.encoding import pack
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import StoreError
-from comity.protocol.kinds import KINDS, Log
+from comity.protocol.writing.encoding import pack
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.kinds import KINDS, Log
 
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64

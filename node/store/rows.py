@@ -8,13 +8,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from comity.protocol.encoding import Form, decode_plain, decode_value, encode, pack
-from comity.protocol.envelope import Header, Signature, SignedRecord, assemble
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
-from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import Log
 from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.encoding import Form, decode_plain, decode_value, encode, pack
+from comity.protocol.writing.envelope import Header, Signature, SignedRecord, assemble
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.kinds import Log
+from comity.protocol.writing.spelling import with_article
 
 INCARNATION_BYTES: Final = 16
 """Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from comity.node.store.history import Heading, History, Stored, heading_of
-from comity.protocol.identifiers import DIGEST_BYTES, sha256
-from comity.protocol.kinds import KINDS
 from comity.protocol.limits import INT_MAX, LATE_S
+from comity.protocol.writing.identifiers import DIGEST_BYTES, sha256
+from comity.protocol.writing.kinds import KINDS
 
 _PAGE: Final = 1_000
 """Headers of one read. No read stays open for long, so the node's housekeeping does not wait."""

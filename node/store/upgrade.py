@@ -16,12 +16,12 @@ from comity.node.store.by_asset import InputRow, rows_of
 from comity.node.store.head_names import names_raised
 from comity.node.store.rows import INCARNATION_BYTES, Filed, Head, columns_of, record_of
 from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, definitions
-from comity.protocol.encoding import pack
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import StoreError
-from comity.protocol.execution import Actuation
-from comity.protocol.identifiers import PRODUCTION, sha256
-from comity.protocol.kinds import kinds_with
-from comity.protocol.records import decoded
+from comity.protocol.writing.body_decoding import decoded
+from comity.protocol.writing.encoding import pack
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.kinds import kinds_with
 
 TELL_EVERY_S: Final = 5.0
 CACHE_KIB: Final = 65_536

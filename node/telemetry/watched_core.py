@@ -20,14 +20,14 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Permit, Refusal
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Permit, Refusal
-from comity.protocol.frames import DeclineFrame, PageFrame, ProblemFrame
-from comity.protocol.outcome import Mode
-from comity.protocol.verified import is_decision
+from comity.protocol.exchange.frames import DeclineFrame, PageFrame, ProblemFrame
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import is_decision
 
 log = structlog.get_logger("comity.node")
 

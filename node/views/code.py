@@ -14,13 +14,13 @@ from comity.node.core.code_notes import files_in, keep_sources, lists_given, lis
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.code import Code, chain_now, changes_in, changes_said, reviews_lacking, statement_row
-from comity.node.facts.standings import is_open
+from comity.node.facts.intent_status import is_open
 from comity.node.store.queries import assets_below
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Intent
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.reviews import REVIEWED
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.code_reviews import REVIEWED
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
 """The newest requests for an asset that are compared with a checkout: production, and a few previews."""

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes, read_version
-from comity.attestation.judgement.following import Label, labels_of, listing
+from comity.attestation.judgement.inherited_classes import Label, labels_of, listing
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import state_of
-from comity.protocol.column_classes import PLAIN, column_key, stems
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
-from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import VerifiedRecord
+from comity.node.core.crossings import state_of
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.deciding.column_classes import PLAIN, column_key, stems
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.reason_answers import ColumnOrigin, CopiedColumn

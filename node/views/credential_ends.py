@@ -7,7 +7,7 @@ from typing import Final
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import credential_state, replaced_since
-from comity.protocol.governance import Credential
+from comity.protocol.bodies.governance import Credential
 
 SUBJECT_KINDS: Final[tuple[str, ...]] = ("agent", "automation", "person")
 NOTICE_S: Final = 14 * DAY_S

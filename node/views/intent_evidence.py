@@ -7,15 +7,15 @@ from typing import Any
 
 from comity.attestation.evidence.verdict import TIER_MAX
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.machines.gathering import gather
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.records_for_ask import gather
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.intent_status import governance_of, newest_decision
 from comity.node.facts.revocations import state_of
-from comity.node.facts.standings import governance_of, newest_decision
-from comity.protocol.execution import Ask, Attestation, Intent
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.bodies.execution import Ask, Attestation, Intent
+from comity.protocol.bodies.governance import ReferenceValues
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 
 def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:

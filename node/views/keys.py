@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from comity.node.store.rows import Filed
-from comity.protocol.execution import Actuation, ShareRelease
+from comity.protocol.bodies.execution import Actuation, ShareRelease
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import KeyHolder, KeyRole

@@ -6,23 +6,29 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.node.client.answers import IntentStanding
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.facts import revocations as taken_back
-from comity.node.facts.entitlements import approvals_of, credential_of
-from comity.node.facts.standings import SEEN, data_classes_of, governance_at, governance_of, newest_decision
+from comity.node.facts.approvers import approvals_of, credential_of
+from comity.node.facts.intent_status import (
+    SEEN,
+    data_classes_of,
+    governance_at,
+    governance_of,
+    newest_decision,
+)
 from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements, waiting_list
-from comity.node.views.listings import Filter, page_of_records, page_of_rows, place_of
+from comity.node.views.paging import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Permit, Refusal
-from comity.protocol.identifiers import pattern_within, sha256
-from comity.protocol.records import decode_body, decoded
-from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_decision
+from comity.protocol.bodies.execution import Actuation, Intent, Permit, Refusal
+from comity.protocol.writing.body_decoding import decode_body, decoded
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import pattern_within, sha256
+from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentSummary

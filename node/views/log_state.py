@@ -8,7 +8,7 @@ from comity.attestation.logs.notes import SIGNS, Verifier
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates
 from comity.node.store.notes import Cosigned
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import LogStatus

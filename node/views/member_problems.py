@@ -16,11 +16,11 @@ from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.peers import Seen
-from comity.node.views.meeting_now import Sight
-from comity.protocol import accountability
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import member_of
-from comity.protocol.toml_values import date_of
+from comity.node.views.connectivity import Sight
+from comity.protocol.bodies import accountability
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import CoalitionOut, Misbehaviour

@@ -12,21 +12,20 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from comity import __version__
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.node.clearance.clearing import why_not_begun
 from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
 from comity.node.client.problems import Refused, not_found
-from comity.node.coalition.tolerance import tolerance
+from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import Seen
-from comity.node.core.reach import EVERY_ASSET
 from comity.node.facts.answers import answer, claimed_outputs
+from comity.node.facts.approvers import approvals_shown, classes_held
 from comity.node.facts.causes_shown import causes_shown, with_modes
-from comity.node.facts.declined import classes_wanted, declined, partner_told
-from comity.node.facts.entitlements import approvals_shown, classes_held
-from comity.node.facts.revocations import credential_state, replaced_since, state_of
-from comity.node.facts.standings import (
+from comity.node.facts.declined_approvals import classes_wanted, declined, partner_told
+from comity.node.facts.intent_status import (
     data_classes_of,
     inputs_shown,
     is_open,
@@ -37,11 +36,11 @@ from comity.node.facts.standings import (
     replaced_by,
     standing_of,
 )
+from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.messages.terms import need_form, obligation_form
+from comity.node.views.connectivity import Sight
 from comity.node.views.intent_evidence import evidence_shown
-from comity.node.views.listings import LISTED_MAX, newest_stored
 from comity.node.views.log_state import log_status
-from comity.node.views.meeting_now import Sight
 from comity.node.views.member_problems import (
     coalitions_out,
     problem_of,
@@ -49,12 +48,13 @@ from comity.node.views.member_problems import (
     undecidable,
     voting_members,
 )
+from comity.node.views.paging import LISTED_MAX, newest_stored
+from comity.protocol.bodies.execution import Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.governance import AssetRule, Credential, NodeCertificate, Policy
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Intent, Permit, Refusal, Vote
-from comity.protocol.governance import AssetRule, Credential, NodeCertificate, Policy
-from comity.protocol.identifiers import member_of
-from comity.protocol.records import B, decode_body
-from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.writing.body_decoding import B, decode_body
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import (

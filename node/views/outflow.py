@@ -15,8 +15,8 @@ from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Filed, filed_of
 from comity.node.views.uses import in_portions, may_have_run
-from comity.protocol.execution import Actuation, Intent, Observation, Start
-from comity.protocol.extracts import source_of
+from comity.protocol.bodies.execution import Actuation, Intent, Observation, Start
+from comity.protocol.deciding.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
-from comity.protocol.execution import Transition
-from comity.protocol.governance import OwnerPolicy
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Transition
+from comity.protocol.bodies.governance import OwnerPolicy
+from comity.protocol.writing.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import OwnerPolicyEntry, TransitionEntry, TransitionTerms

@@ -35,25 +35,25 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.facts.assets import governance_in
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.replaced_since import columns_replaced
-from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.newly_masked_columns import columns_replaced
 from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.node.views.vote_workings import case_behind, missing_behind
-from comity.protocol.encoding import Form, decode
-from comity.protocol.envelope import SignedRecord
+from comity.node.views.evaluation_traces import case_behind, missing_behind
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Vote
+from comity.protocol.bodies.governance import Policy, Taxonomy
+from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, ItemClass, Vote
-from comity.protocol.governance import Policy, Taxonomy
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.outcome import Outcome
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.spelling import column_as_written, with_article
-from comity.protocol.verified import VerifiedRecord, is_decision
+from comity.protocol.writing.encoding import Form, decode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.spelling import column_as_written, with_article
+from comity.protocol.writing.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
 """Decisions of one page. Votes wait while a page is judged."""

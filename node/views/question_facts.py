@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from comity.node.core.core import CoalitionCore
 from comity.node.views import request_words as words
-from comity.protocol.execution import Intent
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, Question, asset_of, offer_named
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:

@@ -21,17 +21,17 @@ from comity.node.client.governance_forms import copy_codes
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
-from comity.node.facts.entitlements import credential_of
+from comity.node.facts.approvers import credential_of
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.results import approvals_of, is_copied, merged, own_slots, sharing
-from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_due, copy_lacks
 from comity.node.messages.pooled import PADDED
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.node_state import intent_row
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.writing.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import WaitingSummary

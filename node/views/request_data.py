@@ -8,18 +8,18 @@ from dataclasses import dataclass, replace
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, read_version
-from comity.attestation.judgement.following import labels_of
+from comity.attestation.judgement.inherited_classes import labels_of
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by
+from comity.node.core.crossings import crossed_by
 from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.views import request_words as words
-from comity.protocol.column_classes import PLAIN, classes_withheld, keys_of
-from comity.protocol.execution import Actuation, Intent, ItemClass
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import REPLACEMENTS, columns_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
+from comity.protocol.deciding.column_classes import PLAIN, classes_withheld, keys_of
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

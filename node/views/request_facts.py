@@ -17,24 +17,24 @@ from comity.attestation.judgement.case import Case, Governance, Judgement
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.judgement.explain import both, supposing
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.releases import releasable
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
-from comity.node.facts.standings import governance_of, is_open, newest_decision, own_vote
+from comity.node.core.crossings import together
+from comity.node.facts.intent_status import governance_of, is_open, newest_decision, own_vote
 from comity.node.messages.terms import obligation_form
 from comity.node.views import request_words as words
+from comity.node.views.evaluation_traces import case_behind, missing_behind
 from comity.node.views.question_facts import question_facts
 from comity.node.views.request_changes import changes, code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_read, data_written, described
-from comity.node.views.vote_workings import case_behind, missing_behind
-from comity.protocol.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
-from comity.protocol.extracts import source_of
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
-from comity.protocol.outcome import Mode
 from comity.protocol.pooling.figures import EXTRACT_TYPE
-from comity.protocol.verified import VerifiedRecord, is_a
+from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import RequestFact

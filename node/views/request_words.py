@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from comity.protocol.extracts import source_of
-from comity.protocol.spelling import column_as_written
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.writing.spelling import column_as_written
 
 NAMED_MAX: Final = 12
 """Names in a row: about two lines on a screen."""

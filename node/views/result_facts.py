@@ -12,12 +12,12 @@ from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copies import Result, results_in, results_of, why_no_look
 from comity.node.client.look_forms import ResultDetails
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.approvers import author_of, credentials_for
 from comity.node.facts.assets import governance_in
-from comity.node.facts.bounds import upgrade_hint
-from comity.node.facts.entitlements import author_of, credentials_for
-from comity.node.facts.looks import classes_to_look
+from comity.node.facts.record_limits import upgrade_hint
+from comity.node.facts.record_lookup import target_of
+from comity.node.facts.result_viewers import classes_to_look
 from comity.node.facts.results import Made
-from comity.node.facts.targets import target_of
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.messages.pooled import PADDED
 from comity.node.messages.terms import obligation_form
@@ -26,8 +26,8 @@ from comity.node.views import request_words as words
 from comity.node.views.question_facts import question_facts
 from comity.node.views.request_changes import code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Intent
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.pooling.records import is_answer
 
 

@@ -13,29 +13,29 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, cast
 
 from comity.attestation.authority.findings import short
-from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE, STORE, deletions
+from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals_named
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import key_of
+from comity.node.core.crossings import key_of
+from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.entitlements import credential_of
-from comity.node.facts.observations import seen_in
-from comity.node.facts.targets import target_of
+from comity.node.facts.audit_mode_outcomes import seen_in
+from comity.node.facts.record_lookup import target_of
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import Filed, in_pages
 from comity.node.views.keys import KeyHolders
-from comity.protocol.contradictions import slot_of
-from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
-from comity.protocol.governance import Credential
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.sealing import keys_subject
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import (

@@ -7,31 +7,31 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copies import Result
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import answer
+from comity.node.facts.approvers import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.causes_shown import with_modes
 from comity.node.facts.code import ASSETS_TOLD_MAX, left_unreviewed, needs_told, review_helps
-from comity.node.facts.declined import partner_told
-from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
+from comity.node.facts.declined_approvals import partner_told
 from comity.node.facts.fair_shares import fair_share
 from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
-from comity.node.facts.standings import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
+from comity.node.facts.intent_status import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
-from comity.node.views.listings import LISTED_MAX
 from comity.node.views.node_state import intent_row
+from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import copies_waiting, waiting_results
-from comity.protocol.execution import Actuation, Attestation, Intent
-from comity.protocol.governance import Credential
-from comity.protocol.outcome import Mode, Need, union
+from comity.protocol.bodies.execution import Actuation, Attestation, Intent
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.bodies.outcome import Mode, Need, union
+from comity.protocol.deciding.code_reviews import CODE_REVIEW
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.reviews import CODE_REVIEW
-from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary

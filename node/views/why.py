@@ -28,7 +28,6 @@ from comity.attestation.judgement.claims import (
 from comity.attestation.judgement.reviews import is_statement
 from comity.node.clearance.clearing import why_not_read
 from comity.node.client.code_forms import CodeStatement
-from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm, TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
@@ -36,31 +35,38 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.code import needs_told, statement_row
 from comity.node.facts.held_runs import HeldRun, held_run, held_runs
+from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names
+from comity.node.facts.record_lookup import (
+    ID_DIGITS_MIN,
+    is_whole_id,
+    named_by_id,
+    partitions_listed,
+    slots_of,
+)
 from comity.node.facts.revocations import marks_of
-from comity.node.facts.standings import newest_decision
-from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
-from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import run_behind, said_outdated, verdicts_on
 from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
 from comity.node.views import node_state as views
 from comity.node.views.column_origins import column_copies, column_origins
+from comity.node.views.evaluation_traces import case_behind
+from comity.node.views.invalidated_versions import wrong_version
 from comity.node.views.lineage import vouched_under
-from comity.node.views.listings import newest_stored
+from comity.node.views.paging import newest_stored
 from comity.node.views.releases import copies_lacking
-from comity.node.views.vote_workings import case_behind
 from comity.node.views.waiting_list import unasked
-from comity.node.views.wrong_versions import wrong_version
-from comity.protocol.column_classes import column_key
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Ask, Intent, Observation, Permit, Start, Vote
-from comity.protocol.records import decoded
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.bodies.engine_media_types import enforced
+from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Start, Vote
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.writing.body_decoding import decoded
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
-from comity.protocol.spelling import column_as_written
+from comity.protocol.writing.spelling import column_as_written
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import WithheldPage, WithheldRows

@@ -20,7 +20,7 @@ from comity.protocol.pooling.merging import (
     quotient,
 )
 from comity.protocol.pooling.terms import Column, Terms
-from comity.protocol.spelling import column_spelled
+from comity.protocol.writing.spelling import column_spelled
 
 WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"

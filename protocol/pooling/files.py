@@ -9,11 +9,11 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.protocol.encoding import Form, decode, encode
 from comity.protocol.errors import DecodeError
-from comity.protocol.identifiers import MemberId, Salt, sha256
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
-from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
+from comity.protocol.writing.encoding import Form, decode, encode
+from comity.protocol.writing.identifiers import MemberId, Salt, sha256
 
 PROOF_MAGIC: Final = b"comity pooled 1\n"
 POOLED_BYTES_KEPT: Final = 2 * 1_048_576

@@ -11,10 +11,19 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.protocol.encoding import Form, encode
-from comity.protocol.identifiers import ClassName, Code, Digest, MemberId, Salt, ShortText, Timestamp, sha256
 from comity.protocol.limits import COLUMNS_MAX, MEMBERS_MAX
 from comity.protocol.pooling.terms import LeastGroup, Name, PerDay, Terms
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.identifiers import (
+    ClassName,
+    Code,
+    Digest,
+    MemberId,
+    Salt,
+    ShortText,
+    Timestamp,
+    sha256,
+)
 
 ORCHESTRATOR: Final = "comity-pool"
 ANSWERS: Final = "_answers"

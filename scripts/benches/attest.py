@@ -21,16 +21,16 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 import made_evidence
 import made_tpm
 from benches.figures import figure, lines, machine
-from comity.attestation.evidence import certificates, nitro, reading, tdx_collateral
+from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_collateral
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import Given
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.evidence import Hardware, Quoted
+from comity.protocol.deciding.evidence import Hardware, Quoted
 
 T, NONCE = 1_750_400_000, bytes(range(32))
 HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
 CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
-CACHES = (certificates.read_file, certificates._signed, reading.dotted, tdx_collateral._read)  # noqa: SLF001
+CACHES = (certificates.read_file, certificates._signed, byte_readers.dotted, tdx_collateral._read)  # noqa: SLF001
 
 
 def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, Given]]:

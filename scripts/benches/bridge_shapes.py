@@ -33,7 +33,7 @@ AT_FIRST_USE: Final = (
     "duckdb",
     "pyarrow.parquet",
     "comity.steps.project_stores.stored_table",
-    "comity.protocol.records",
+    "comity.protocol.writing.body_decoding",
     "comity.steps.tables.columns",
     "comity.steps.storage.content_digest",
     "comity.steps.tables.kept_types",

@@ -9,9 +9,9 @@ import time
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import CodeReference, Intent, Item, ItemClass, RunReference
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from world import START as WORLD_START
 from world import World, policy_body, taxonomy_body
 

@@ -30,7 +30,7 @@ from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.node.telemetry.watched_transport import WatchedTransport, watched_handler
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from world import ENGINES
 
 ECHO = b"ECHO"
@@ -118,7 +118,7 @@ class BenchNode:
 
     def sizes(self) -> tuple[int, int]:
         """The sizes in bytes of the ask frame and the vote frame that were sent last."""
-        from comity.protocol.frames import AskFrame, VoteFrame, encode_frame
+        from comity.protocol.exchange.frames import AskFrame, VoteFrame, encode_frame
 
         pursuit = self.core.requester.pursuits()[-1]
         if pursuit.ask is None:

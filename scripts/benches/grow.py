@@ -18,7 +18,7 @@ from benches.bridge import Coalition
 from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
 from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.port import Measured, Slot

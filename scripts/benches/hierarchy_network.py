@@ -16,15 +16,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from comity.attestation.authority import recognised, signing
+from comity.attestation.authority import recognised_coalitions, signing
 from comity.attestation.judgement import policy_facts
 from comity.attestation.machines.carrying import Collection
-from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.pending_intent import Pursuit
 from comity.attestation.machines.requester_events import Declined, Event, IntentFiled, StoreOwn, VoteArrived
 from comity.attestation.machines.voter import AskArrived, StoreRecords, StoreVote
 from comity.attestation.policy import engine
-from comity.protocol.envelope import SignedRecord, decode_record
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     Answer,
     AskFrame,
     AskVoucherFrame,
@@ -33,6 +32,7 @@ from comity.protocol.frames import (
     VoteFrame,
     encode_frame,
 )
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 from regions import answer_of
 from simulation import LIARS, Faults, Simulation
 from world import World
@@ -44,7 +44,7 @@ TRIES_MAX: Final = 60
 """Waits after which a decision or a voucher counts as failed."""
 CACHES: Final = [
     each
-    for module in (recognised, signing, policy_facts, engine)
+    for module in (recognised_coalitions, signing, policy_facts, engine)
     for each in vars(module).values()
     if hasattr(each, "cache_clear")
 ]

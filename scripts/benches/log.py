@@ -40,7 +40,7 @@ from comity.node.store.log_tree import LogTree
 from comity.node.store.notes import KeptCheckpoint
 from comity.node.store.queries import Store
 from comity.node.store.tables import WITH_LOG
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 from houses import short_folder
 from older_stores import make_older, sql
 

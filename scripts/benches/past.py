@@ -19,11 +19,11 @@ from comity.node.home.home import NODE_KEY, Home
 from comity.node.home.keystore import load_seed
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head, IntentRow, slot_subject
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, body_reference
-from comity.protocol.execution import RunReference
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import RunReference
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, body_reference
+from comity.protocol.writing.identifiers import sha256
 from older_stores import sql
 
 ASSETS: Final = 100

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.node.dev.lifeline import guarded
 from comity.node.dev.processes import Child
+from comity.node.launching.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.protocol.errors import ConfigError
 from demo_main.nodes import until
 from demo_main.organizations import Cast, Organization

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.client.dagster_webserver import TICKET_TAG, Launch
+from comity.node.launching.dagster_webserver import TICKET_TAG, Launch
 from demo_main.founding import load_service
 from demo_main.stage import Stage
 

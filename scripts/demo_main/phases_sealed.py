@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-from comity.protocol.sealing import MAGIC
+from comity.protocol.exchange.sealing import MAGIC
 from demo_main.founding import PURPOSE, issue_automation
 from demo_main.nodes import MEET_S, until
 from demo_main.organizations import Organization

@@ -15,7 +15,7 @@ from pyarrow.parquet import read_table
 
 from comity.node.dev.founding import free_ports
 from comity.node.dev.processes import end_processes, require_ready
-from comity.protocol.sealing import MAGIC
+from comity.protocol.exchange.sealing import MAGIC
 from demo_short.terminal import RUNNING, Folder, each_runs, perform, require, say
 
 HERE: Final = Path(__file__).parent

@@ -14,7 +14,8 @@ from itertools import combinations
 from typing import Any
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.earlier_values import (
+from comity.node.client.value_forms import ListedValues, PermitValues, key_id
+from comity.protocol.deciding.replaced_values import (
     KEYS_DIFFER,
     Earlier,
     Replaced,
@@ -24,8 +25,7 @@ from comity.node.client.earlier_values import (
     lists_met,
     pseudonyms_in,
 )
-from comity.node.client.value_forms import ListedValues, PermitValues, key_id
-from comity.protocol.value_obligations import (
+from comity.protocol.deciding.value_obligations import (
     CONDITIONS,
     LISTS,
     PSEUDONYM,
@@ -34,9 +34,8 @@ from comity.protocol.value_obligations import (
     columns_of,
     for_columns,
 )
-from comity.steps.permits.names import any_case, named, replaced_names
-from comity.steps.permits.obligations import changes_in
-from comity.steps.permits.replacing import (
+from comity.steps.permits.column_names import any_case, named, replaced_names
+from comity.steps.permits.masking import (
     chosen_by_agent,
     has_pseudonyms,
     is_pseudonym,
@@ -44,6 +43,7 @@ from comity.steps.permits.replacing import (
     stays,
     texts_in,
 )
+from comity.steps.permits.obligations import changes_in
 from comity.steps.tables.arrow import Table, pa, pq
 from comity.steps.tables.formats import UnwritableError, unwritable
 

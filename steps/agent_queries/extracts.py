@@ -10,14 +10,11 @@ from pathlib import Path
 from typing import Any, cast
 
 from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
-from comity.node.client.earlier_values import Replaced
-from comity.node.client.engine_types import is_in_engine
 from comity.node.client.runner_forms import Done, Opened, Permitted
-from comity.protocol.errors import ComityError
-from comity.protocol.extracts import source_of
-from comity.protocol.sealing import Heading
-from comity.protocol.spelling import assets_as_written
-from comity.protocol.value_obligations import (
+from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.replaced_values import Replaced
+from comity.protocol.deciding.value_obligations import (
     LISTS,
     PSEUDONYM,
     REPLACEMENTS,
@@ -25,6 +22,9 @@ from comity.protocol.value_obligations import (
     columns_of,
     for_columns,
 )
+from comity.protocol.errors import ComityError
+from comity.protocol.exchange.sealing import Heading
+from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
@@ -33,7 +33,7 @@ from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.permits.names import any_case, as_permitted, named
+from comity.steps.permits.column_names import any_case, as_permitted, named
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files

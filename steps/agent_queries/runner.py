@@ -43,14 +43,14 @@ from comity.node.client.runner_forms import (
     RunnerSettings,
     in_memory,
 )
-from comity.node.client.subject_client import permit_values
+from comity.node.subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extracts
-from comity.steps.agent_queries.described import types_of
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
-from comity.steps.agent_queries.looks import looked
 from comity.steps.agent_queries.projects import Project
+from comity.steps.agent_queries.result_rows import looked
 from comity.steps.agent_queries.sources import Source, Wanted, sources_at
+from comity.steps.agent_queries.table_schema import types_of
 from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.node_access.patient_client import PatientClient

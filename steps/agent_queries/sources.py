@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
-from comity.node.client.engine_types import is_in_engine
 from comity.node.client.look_forms import Look, Stored
 from comity.node.client.runner_forms import Opened, RunnerSettings
+from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import salted
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.exchange.sealing import salted
+from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.course.reading import KeyOf
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDB

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
-from comity.node.client.sql.columns import ALL_COLUMNS
-from comity.node.client.sql.sources import sql_sources
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.node.sql_tracing.sources import sql_sources
 from comity.protocol.errors import ComityError
 
 TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")

@@ -4,8 +4,8 @@
 2. Verify: `Course.read` hashes an input, and has the node check it before anything is parsed. A sealed input is
    then opened, with a key from its writer (`keys`).
 3. Start: `Course.start` has the node record that the work begins. Only then may the caller's code run.
-4. Hand over: `Output.hand_over` compares a result with the loaded inputs (`comparing`), asks again if it has copies of
-   classed columns (`second_intent`), and takes out what the permit withholds.
+4. Hand over: `Output.hand_over` compares a result with the loaded inputs (`column_copies`), asks again if it has
+   copies of classed columns (`second_intent`), and takes out what the permit withholds.
 5. Check: `Output.check` compares what the store holds with the permit, older rows included, and hashes it.
 6. Record: `Output.record` has the node sign a record of the checked data.
 

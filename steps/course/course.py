@@ -21,11 +21,11 @@ from comity.node.client import (
 )
 from comity.node.client.column_forms import SUPERSEDED, ColumnCopy
 from comity.node.client.forms import FailureForm
-from comity.protocol.sealing import Heading
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.exchange.sealing import Heading
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
-from comity.steps.course.comparing import Comparison, require_apart
+from comity.steps.course.column_copies import Comparison, require_apart
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.course.reading import opened, verified

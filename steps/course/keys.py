@@ -10,7 +10,7 @@ from typing import Final
 from comity.node.client import NodeError, StepAnswer, TermForm
 from comity.node.client.key_forms import Keys, KeysForm, Recipient, Unwrapper
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import recipient_statement
+from comity.protocol.exchange.sealing import recipient_statement
 from comity.steps.course.errors import ReadRefused, StepDeferred, StepRefused, unanswered
 from comity.steps.node_access.patient_client import PatientClient
 

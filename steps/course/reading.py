@@ -9,7 +9,7 @@ from typing import TypeAlias, TypeVar
 
 from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import Heading
+from comity.protocol.exchange.sealing import Heading
 from comity.steps.course.errors import ReadRefused, unanswered, unavailable
 from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
 from comity.steps.storage.port import NO_KEY, Found, words_of

@@ -12,7 +12,7 @@ from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.storage.port import LAKE_TABLE, Measured, with_older_rows
 
 if TYPE_CHECKING:
-    from comity.node.client.subject_index import Subjects
+    from comity.node.subjects.subject_index import Subjects
 
 
 class SavedOutput(KeptOutput):

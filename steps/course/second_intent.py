@@ -8,10 +8,10 @@ from typing import Final
 
 from comity.node.client import InputForm, NodeError, PermittedOutput, StepAnswer, StepForm
 from comity.node.client.column_forms import ColumnCopy
-from comity.protocol.spelling import asset_spelled
-from comity.protocol.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.deciding.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course import asking
-from comity.steps.course.comparing import copy_causes
+from comity.steps.course.column_copies import copy_causes
 from comity.steps.course.errors import WriteRefused
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.unpromoted import kept_in

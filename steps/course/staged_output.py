@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
 
 from comity.node.client import NodeError, PermittedOutput
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, unanswered
@@ -120,7 +120,7 @@ class StagedOutput(Output):
         member = version.permitted.asset.partition("/")[0]
         copies = self._store.copies(member, version.slot) if self._folder == IN_PLACE else None
         if copies is not None:
-            from comity.protocol.sidecar import with_salt
+            from comity.protocol.exchange.sidecar import with_salt
 
             is_whole = version.prepared.parts is None and not version.output.sealed
             data = version.prepared.data if is_whole else None

@@ -22,11 +22,11 @@ from comity.node.client import (
     TermForm,
     WithheldForm,
 )
-from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.key_forms import Keys
 from comity.node.client.value_forms import PermitValues, key_id
-from comity.protocol.extracts import ORCHESTRATOR, source_of
-from comity.protocol.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
+from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
+from comity.protocol.deciding.replaced_values import KEYS_DIFFER
+from comity.protocol.deciding.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
@@ -150,7 +150,7 @@ def _fetch_keys_and_lists(
     )
     if not is_needed and len(form.inputs) <= 1:
         return None
-    from comity.node.client.subject_client import permit_values
+    from comity.node.subjects.subject_client import permit_values
 
     try:
         values = permit_values(client, answer.intent)
@@ -223,7 +223,7 @@ class BegunOutput:
         """
         if measured.subjects is None or self.answer.way == "dry_run":
             return measured
-        from comity.node.client.subject_client import send_index
+        from comity.node.subjects.subject_client import send_index
 
         index = send_index(
             self.client, self.start.start, self.permitted.partition, measured.subjects, salted=measured.salted

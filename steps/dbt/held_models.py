@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
@@ -29,7 +29,7 @@ from comity.steps.engines.statistics import clear_statistics
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.permits.checking import excess_of
-from comity.steps.permits.names import allowed_names, groups_for
+from comity.steps.permits.column_names import allowed_names, groups_for
 from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError, unwritable
 

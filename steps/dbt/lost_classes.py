@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.node.client.sql.sources import sql_sources
+from comity.node.sql_tracing.sources import sql_sources
 from comity.steps.dbt.narrowing import require_anew
 from comity.steps.engines.classes import followed, key_of, keys_in, sources_of
 from comity.steps.engines.contents import EngineRows

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.restricting import narrowed, withheld_columns
-from comity.steps.permits.names import allowed_names
+from comity.steps.permits.column_names import allowed_names
 from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
     all_obliged,

@@ -5,7 +5,7 @@
 - `restricting`: the permitted part of a query. It is the only code that restricts in SQL.
 - `statements`, `classes`: whether SQL only reads, and the classes that follow through it.
 - `contents`: the digest of a table, and its check against a permit. `reading`: its verified rows, in memory.
-- `publishing`: Comity writes a query's table. `looking`: a step writes its table, and Comity only checks.
+- `publishing`: Comity writes a query's table. `step_written_tables`: a step writes its table, and Comity only checks.
 - `statistics`: removes withheld values from PostgreSQL's samples, after either.
 
 Spec: docs/spec/table.md section 6.

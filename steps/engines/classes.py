@@ -10,14 +10,14 @@ from dataclasses import replace
 from functools import cache
 
 from comity.node.client import PermittedOutput
-from comity.node.client.sql.columns import ALL_COLUMNS, SqlSources
-from comity.node.client.sql.sources import sql_sources
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.column_classes import KEY_BYTES, column_key, exempting_key, keys_of_name
-from comity.protocol.spelling import column_spelled
-from comity.protocol.value_obligations import CONDITIONS
+from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
+from comity.node.sql_tracing.sources import sql_sources
+from comity.protocol.deciding.column_classes import KEY_BYTES, column_key, exempting_key, keys_of_name
+from comity.protocol.deciding.value_obligations import CONDITIONS
+from comity.protocol.writing.spelling import column_spelled
 from comity.steps.engines.port import Engine
-from comity.steps.permits.names import allowed_names, any_case, named, replaced_names
+from comity.steps.permits.column_names import allowed_names, any_case, named, replaced_names
 from comity.steps.permits.obligations import changes_in, unfit
 from comity.steps.tables.formats import unwritable
 

@@ -15,11 +15,11 @@ from typing import Any, Final, TypeAlias, cast
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.engines import adapters
 from comity.steps.engines.port import Engine, EngineFailedError, EngineUnavailableError, Kind
 from comity.steps.engines.table import ASSET_NAME, Name, Table
-from comity.steps.permits.names import as_permitted
+from comity.steps.permits.column_names import as_permitted
 from comity.steps.tables.formats import unwritable
 
 Belongs: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]

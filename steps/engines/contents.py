@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.engine_types import engine_type, is_in_engine, is_only_checked
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.encoding import pack
-from comity.protocol.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine, is_only_checked
+from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.writing.encoding import pack
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import too_few, with_persons
@@ -26,7 +26,7 @@ from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.node.client.subject_index import Subjects
+    from comity.node.subjects.subject_index import Subjects
     from comity.steps.tables.arrow import Table
 
 _PARENT: Final = "_dlt_parent_id"
@@ -86,7 +86,7 @@ class EngineRows(Result):
 
     def subjects(self, column: str) -> Subjects:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""
-        from comity.steps.permits.names import as_permitted
+        from comity.steps.permits.column_names import as_permitted
         from comity.steps.tables.subjects import subjects_in
 
         (name,) = as_permitted([column], self.names, self.folded)

@@ -19,7 +19,7 @@ from comity.steps.engines.statements import as_rows
 from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
-from comity.steps.permits.names import allowed_names, any_case, as_permitted, replaced_names
+from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, require_known, withholds
 from comity.steps.storage.port import Measured
 from comity.steps.tables.formats import UnwritableError, unwritable

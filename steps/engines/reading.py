@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.client.engine_types import is_in_engine
+from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import content_as
 from comity.steps.storage.port import UNBOUND, FileMissingError, Measured

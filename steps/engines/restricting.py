@@ -1,6 +1,6 @@
 """The permitted part of a query, in any engine. It has the same rows as `permits/restriction.py` gives in memory.
 
-`permits/replacing.py` decides about values, and the engine applies these functions in its own way. So no key and no
+`permits/masking.py` decides about values, and the engine applies these functions in its own way. So no key and no
 entry of a list stands in a statement. Only a permit with such obligations imports pandas and pyarrow.
 """
 
@@ -13,9 +13,9 @@ from typing import Final
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
+from comity.protocol.deciding.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
 from comity.steps.engines.port import Computed, Engine, new_name
-from comity.steps.permits.names import (
+from comity.steps.permits.column_names import (
     allowed_names,
     any_case,
     changes_for,
@@ -148,7 +148,7 @@ def _require_real_values(
     Args:
         originals: for each obligation, the column of the rows that has the values from before it.
     """
-    from comity.steps.permits.replacing import stays
+    from comity.steps.permits.masking import stays
 
     def pseudonyms_in(source: str, column: str) -> str:
         text = _if_pseudonym(engine, column)
@@ -229,7 +229,7 @@ def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
     """The person of each row, in one spelling. A whole number has only one."""
     if engine.kind(kind) == "whole":
         return Computed(_column(engine, name))
-    from comity.steps.permits.replacing import persons
+    from comity.steps.permits.masking import persons
     from comity.steps.tables.arrow import shows_no_value
 
     if engine.example(rows, name) is None:
@@ -246,7 +246,7 @@ def _computed(engine: Engine, rows: str, kind: str, change: Change, values: Perm
     """Whether each row stays under a condition, or its new value under a replacement."""
     if change.code == FIXED and not change.how:
         return Computed(_without_value(_column(engine, change.column)))
-    from comity.steps.permits.replacing import fixed_value, replaced, row_test
+    from comity.steps.permits.masking import fixed_value, replaced, row_test
     from comity.steps.tables.arrow import shows_no_value
     from comity.steps.tables.pandas_types import TEXTS
 

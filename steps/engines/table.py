@@ -8,7 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 
 Name: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""

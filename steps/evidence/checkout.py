@@ -15,7 +15,7 @@ from typing import Final
 
 from comity.node.client import SourcesForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.writing.identifiers import pattern_matches
 from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
 from comity.steps.evidence.python_text import Text, strings_in, text_of

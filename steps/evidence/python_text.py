@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.evidence.code_files import SUFFIXES, until_changed
 
 FILE_BYTES_MAX: Final = 16 * 1_048_576

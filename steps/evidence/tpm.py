@@ -22,8 +22,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
+from comity.protocol.deciding.evidence import PCRS, Hardware, Quoted
 from comity.protocol.errors import ConfigError
-from comity.protocol.evidence import PCRS, Hardware, Quoted
 from comity.protocol.limits import MEMBERS_MAX
 
 PATIENCE_S: Final = 120.0

@@ -31,11 +31,11 @@ from comity.node.client import (
     TermForm,
 )
 from comity.node.client.version_answers import ExecReport, OutputState
+from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_document import TomlDocument
-from comity.protocol.value_obligations import CONDITIONS
+from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided, say_refused
-from comity.steps.course.comparing import advise
+from comity.steps.course.column_copies import advise
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepDeferred, StepError
 from comity.steps.course.staged_output import StagedOutput
@@ -50,7 +50,7 @@ from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import authority, preview_of
-from comity.steps.permits.names import changes_of_columns
+from comity.steps.permits.column_names import changes_of_columns
 from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
 from comity.steps.storage.files.named_file import NamedFile, require_whole

@@ -18,9 +18,9 @@ from typing import Final
 import msgspec
 
 from comity.node.client import ContextForm
-from comity.protocol.encoding import encode
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.evidence.code_files import text_digest
 from comity.steps.evidence.measurement import CodeMeasurement, hashed_files, measure_context
 

@@ -11,8 +11,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import is_whole
-from comity.protocol.toml_document import TomlDocument
+from comity.protocol.writing.spelling import is_whole
+from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
 from comity.steps.storage.disk.local_paths import local_path, require_room
 from comity.steps.storage.files.named_file import NamedFile

@@ -19,7 +19,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.memory_folder import memory_folder
+from comity.node.host.memory_folder import memory_folder
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile

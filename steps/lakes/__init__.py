@@ -1,7 +1,7 @@
 """Tables of Delta and Iceberg, which the project's own code writes. A record binds the files of a snapshot.
 
 `port.py` is a snapshot with its digest, and `delta.py` and `iceberg.py` read one. `writing.py` checks a table before
-and after a write, and `in_files.py` the values that only its files show. `history.py` removes old snapshots, with
+and after a write, and `hidden_columns.py` the values that only its files show. `history.py` removes old snapshots, with
 `delta_history.py` and `iceberg_history.py`, and `searching.py` searches the rest.
 Importing one of these modules imports pandas and pyarrow.
 """

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from comity.protocol.encoding import pack
+from comity.protocol.writing.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import LAKE_TABLE, Measured
 from comity.steps.tables.arrow import Table, pa, pc, pq

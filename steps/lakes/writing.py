@@ -15,16 +15,17 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
-from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.deciding.replaced_values import KEYS_DIFFER
+from comity.protocol.deciding.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
-from comity.steps.lakes.fitting import fitted, misfit
-from comity.steps.lakes.in_files import beyond_permit
+from comity.steps.lakes.hidden_columns import beyond_permit
 from comity.steps.lakes.port import DataFile, FileColumn, Hashes, Lake
+from comity.steps.lakes.schema_fitting import fitted, misfit
 from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.names import allowed_names, any_case, groups_for, named, replaced_names
+from comity.steps.permits.column_names import allowed_names, any_case, groups_for, named, replaced_names
+from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
@@ -35,7 +36,6 @@ from comity.steps.permits.obligations import (
     limits,
     withheld_groups,
 )
-from comity.steps.permits.replacing import meets
 from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.stored_table import require_placed, within_permit

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from comity.node.client import TermForm
-from comity.protocol.identifiers import AssetId
-from comity.protocol.spelling import asset_spelled, is_whole
+from comity.protocol.writing.identifiers import AssetId
+from comity.protocol.writing.spelling import asset_spelled, is_whole
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
 from comity.steps.storage.port import words_of

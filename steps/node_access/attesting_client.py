@@ -20,9 +20,9 @@ from comity.node.client import (
     StepForm,
 )
 from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
-from comity.protocol.encoding import encode
+from comity.protocol.deciding.evidence import binding_of, output_statement
 from comity.protocol.errors import ConfigError
-from comity.protocol.evidence import binding_of, output_statement
+from comity.protocol.writing.encoding import encode
 
 if TYPE_CHECKING:
     from nacl.signing import SigningKey

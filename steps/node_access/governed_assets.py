@@ -17,11 +17,11 @@ from typing import Final
 import msgspec
 
 from comity.node.client import NodeClient, NodeError, WorkerAccess
+from comity.node.client.audit_mode import EVERYTHING, Observed, read_observed
 from comity.node.client.local_node import LocalNode
-from comity.node.client.observed import EVERYTHING, Observed, read_observed
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import asset_spelled, is_whole
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import asset_spelled, is_whole
 from comity.steps.node_access.node_place import NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 

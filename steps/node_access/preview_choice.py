@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import Realm
+from comity.protocol.writing.identifiers import Realm
 
 PREVIEW_VARIABLE: Final = "COMITY_PREVIEW"
 """Environment variable: the preview in which steps run instead of production, such as `pr-12`."""

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import CONDITIONS, Change
-from comity.steps.permits.names import (
+from comity.protocol.deciding.value_obligations import CONDITIONS, Change
+from comity.steps.permits.column_names import (
     Folded,
     allowed_names,
     any_case,
@@ -80,7 +80,7 @@ class Result:
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         """Whether all rows meet a condition, or have the form of a replacement."""
-        from comity.steps.permits.replacing import meets
+        from comity.steps.permits.masking import meets
 
         return all(
             meets(part.column(change.column), change, values) for part in self.parts_of([change.column])
@@ -88,7 +88,7 @@ class Result:
 
     def too_few(self, obliged: Obliged) -> int:
         """The number of rows in small groups, or with low counts."""
-        from comity.steps.permits.replacing import with_persons
+        from comity.steps.permits.masking import with_persons
         from comity.steps.permits.restriction import counted
 
         parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))

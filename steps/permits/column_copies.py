@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
-from comity.steps.permits import chance
+from comity.steps.permits import chance_matches
 from comity.steps.tables.arrow import pa, shows_no_value
 from comity.steps.tables.column_values import (
     Column,
@@ -99,7 +99,7 @@ class InputColumn:
     def has_in_any_order(self, rows: Any) -> bool:
         """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
         own, counts = self._counted()
-        if len(rows) != self.rows or len(own) < chance.SEVERAL:
+        if len(rows) != self.rows or len(own) < chance_matches.SEVERAL:
             return False
         return len(np.unique(counts)) >= COUNTS_MIN and np.array_equal(np.sort(rows), own.repeat(counts))
 
@@ -126,7 +126,7 @@ class InputColumn:
             if places[-1] < 0:
                 return False
         gaps = np.diff(places[1:]) / rows.itemsize * self.shares_of(rows[1:])
-        return bool(gaps.mean() <= chance.GAP_MAX)
+        return bool(gaps.mean() <= chance_matches.GAP_MAX)
 
     def may_have(self, texts: Any) -> bool:
         """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
@@ -294,7 +294,7 @@ class OutputColumn:
         """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
         if self._share(mask) < STILL_MOST:
             return False
-        if mask.sum() < chance.SEVERAL:
+        if mask.sum() < chance_matches.SEVERAL:
             return True
         return bool(self._unexplained(mask, others).any())
 
@@ -316,7 +316,7 @@ class OutputColumn:
             if has_rows_of(source):
                 alike = (other for other in others if other.may_have(self._values(slice(1))))
                 return "" if any(map(has_rows_of, alike)) else "all"
-        shares_few_values = len(sample) < min(chance.MANY, max(3, source.distinct))
+        shares_few_values = len(sample) < min(chance_matches.MANY, max(3, source.distinct))
         if shares_few_values:
             return ""
         return "doubtful" if self._unexplained(mask, others).any() else ""
@@ -328,23 +328,25 @@ class OutputColumn:
         """
         if len(self.rows) < source.rows:
             return False
-        return chance.may_be_labels(
+        return chance_matches.may_be_labels(
             list(self._sample(source, mask)), source.shares_of(self.distinct[mask]).sum()
         )
 
     def _is_filtered(self, source: InputColumn) -> bool:
         """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
         first = np.flatnonzero(self._first_rows < SAMPLE_VALUES)
-        if not chance.is_irregular(self._values(first[self._first_rows[first].argsort()]).to_pylist()):
+        if not chance_matches.is_irregular(
+            self._values(first[self._first_rows[first].argsort()]).to_pylist()
+        ):
             return False
         rows = self.rows[:SAMPLE_VALUES]
         return source.has_with_gaps(rows[_differs_from_previous(rows)])
 
     def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
         """Whether the shared values are evidence of a copy by themselves, in any order."""
-        if chance.are_telling_texts(sample):
+        if chance_matches.are_telling_texts(sample):
             return True
-        return chance.are_sparse(
+        return chance_matches.are_sparse(
             list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
         )
 
@@ -355,14 +357,14 @@ class OutputColumn:
         if not source.has_in_order(self.rows):
             return False
         changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
-        return chance.is_telling_order(
+        return chance_matches.is_telling_order(
             self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Whether the column has values of a source among its own, and not by chance."""
         sample = self._sample(source, mask)
-        if not chance.are_telling_texts(sample):
+        if not chance_matches.are_telling_texts(sample):
             return False
         if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(SAMPLE_VALUES))):
             # An address among remarks is a leak, also if an input had it there already.
@@ -370,15 +372,15 @@ class OutputColumn:
         unexplained = self._unexplained(mask, others)
         sample = self._sample(source, unexplained)
         texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
-        if any(chance.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
+        if any(chance_matches.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
             return True
         if self._may_be_labels(source, unexplained):
             return False
         # Other people have the same names, and other numbers are equal, now and then.
         is_large = unexplained.sum() >= LARGE_PART * min(
-            len(unexplained) + self._other_values, max(chance.MANY, source.distinct)
+            len(unexplained) + self._other_values, max(chance_matches.MANY, source.distinct)
         )
-        return bool(is_large) and chance.are_telling_texts(sample)
+        return bool(is_large) and chance_matches.are_telling_texts(sample)
 
     def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
         """Those values of a mask that none of the other columns has."""

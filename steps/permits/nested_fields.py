@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.permits.names import Folded, allowed_names, any_case
+from comity.steps.permits.column_names import Folded, allowed_names, any_case
 from comity.steps.permits.obligations import replaces_class
 from comity.steps.tables.formats import unwritable
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
-from comity.protocol.errors import DecodeError
-from comity.protocol.value_obligations import (
+from comity.protocol.deciding.value_obligations import (
     CLASS_KEYS,
     CONDITIONS,
     REPLACEMENTS,
@@ -18,6 +17,7 @@ from comity.protocol.value_obligations import (
     changes_of,
     columns_of,
 )
+from comity.protocol.errors import DecodeError
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:

@@ -18,10 +18,11 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldForm
-from comity.protocol.spelling import with_article
-from comity.protocol.value_obligations import CONDITIONS
-from comity.steps.permits import same_kind
-from comity.steps.permits.names import changes_of_columns, groups_for, replaced_names, require_columns
+from comity.protocol.deciding.value_obligations import CONDITIONS
+from comity.protocol.writing.spelling import with_article
+from comity.steps.permits import original_types
+from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
+from comity.steps.permits.masking import Changing
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
@@ -35,7 +36,6 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.permits.obligations import Restricted as Restricted  # noqa: PLC0414
-from comity.steps.permits.replacing import Changing
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.duckdb_types import marks_in
@@ -128,11 +128,11 @@ def _restricted_in_class(value: object, permitted: PermittedOutput) -> Restricte
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):
         return Restricted(None, (), (), value)
-    if not same_kind.can_keep(type(value), permitted):
-        return Restricted(None, tuple(beyond), (), same_kind.plain_rows(value, permitted, names, beyond))
-    whole, numbered = same_kind.as_whole(value, permitted)
+    if not original_types.can_keep(type(value), permitted):
+        return Restricted(None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond))
+    whole, numbered = original_types.as_whole(value, permitted)
     kept = _restricted_whole(whole, numbered)
-    return replace(kept, value=same_kind.in_class_of(value, whole, kept.table, permitted))
+    return replace(kept, value=original_types.in_class_of(value, whole, kept.table, permitted))
 
 
 def _is_ordered(column: Any) -> bool:

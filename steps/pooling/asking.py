@@ -35,12 +35,12 @@ from comity.node.client.pool_forms import (
     SiteAnswer,
 )
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.exchange.sealing import heading_in
 from comity.protocol.pooling.answer_checks import require_fitting
 from comity.protocol.pooling.figures import PADDED_SIZE, POOLED_TYPE, Answer, QuestionError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
 from comity.protocol.pooling.merging import decode_answer_file, pool_answers
 from comity.protocol.pooling.records import ORCHESTRATOR
-from comity.protocol.sealing import heading_in
 from comity.steps.course import asking
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
@@ -417,8 +417,8 @@ def _recorded(
     )
     if wish.table is None:
         return outcome
-    from comity.steps.course.left_out import left_out
     from comity.steps.course.staged_output import StagedOutput
+    from comity.steps.course.withheld_messages import left_out
 
     slot, store = wish.table
     output = StagedOutput(course, store, {slot: _frame(result.table)})

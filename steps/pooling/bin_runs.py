@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
-from comity.steps.pooling.blurring import Checker
+from comity.steps.pooling.cell_ranges import Checker
 from comity.steps.pooling.differences import Conflict
 from comity.steps.pooling.layers import COUNTS, Array, Cells, np
 from comity.steps.pooling.measures import Measure

@@ -28,7 +28,7 @@ from comity.protocol.pooling.figures import (
     Withheld,
 )
 from comity.steps.pooling.bin_runs import bin_runs
-from comity.steps.pooling.blurring import Checker
+from comity.steps.pooling.cell_ranges import Checker
 from comity.steps.pooling.layers import COUNTS, Array, Cells, Layer, Range, Unit
 from comity.steps.pooling.measures import Measure, is_dominated
 from comity.steps.pooling.memory import Memory

@@ -12,7 +12,7 @@ from typing import Any, Final
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.offered_files import read_offered
 from comity.steps.tables.arrow import Table, without_views
-from comity.steps.tables.csv_written import BETWEEN, MINUS, NOTHING, NUMBERS
+from comity.steps.tables.csv_normalizing import BETWEEN, MINUS, NOTHING, NUMBERS
 from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pc
 
 __all__ = ["Fitted", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import LEAST_GROUP, Column, Terms
-from comity.protocol.toml_document import nearest
-from comity.protocol.toml_values import quote
+from comity.protocol.writing.toml_document import nearest
+from comity.protocol.writing.toml_values import quote
 from comity.steps.pooling.fitting import as_text, fit
 from comity.steps.tables.pandas_types import pa, pc
 

@@ -9,10 +9,10 @@ from typing import Final
 
 from comity.node.client import OutputForm, PermittedOutput, TermForm
 from comity.node.client.forms import ColumnNoteForm
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.pooling.figures import PADDED_SIZE, Plan
 from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.sealing import CONTENT_SALT_BYTES
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepRefused

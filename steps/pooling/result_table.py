@@ -42,7 +42,7 @@ from comity.protocol.pooling.merging import (
     quotient,
 )
 from comity.protocol.pooling.terms import Column
-from comity.protocol.spelling import column_spelled
+from comity.protocol.writing.spelling import column_spelled
 from comity.steps.pooling.compiler import Compiled, Statistic
 from comity.steps.pooling.key_sql import described
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql

@@ -38,17 +38,17 @@ from comity.node.client.runner_forms import (
     Remember,
     RunnerSettings,
 )
+from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.extracts import extract_of
-from comity.protocol.identifiers import member_of
 from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, QuestionError
 from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.protocol.writing.identifiers import member_of
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.runner import Runner, main
 from comity.steps.course import asking
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, StepRefused
-from comity.steps.permits.names import any_case, as_permitted
+from comity.steps.permits.column_names import any_case, as_permitted
 from comity.steps.pooling import recording
 from comity.steps.pooling.checks import draft_answer
 from comity.steps.pooling.compiler import compile_question

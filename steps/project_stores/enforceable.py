@@ -14,8 +14,8 @@ from types import NoneType
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepAnswer
-from comity.protocol.spelling import with_article
-from comity.steps.permits.names import any_case, named
+from comity.protocol.writing.spelling import with_article
+from comity.steps.permits.column_names import any_case, named
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.tables.formats import is_spark_frame
@@ -117,7 +117,7 @@ class Held:
                 ". If the function itself leaves that out of a table in a database, name it with comity.Table"
             )
         else:
-            from comity.steps.permits.same_kind import can_keep, no_restriction_of
+            from comity.steps.permits.original_types import can_keep, no_restriction_of
 
             said = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or said
         return said and f"{self.permitted.asset} may be written only in part, and {said}"

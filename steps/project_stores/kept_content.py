@@ -14,7 +14,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from comity.protocol.encoding import pack
+from comity.protocol.writing.encoding import pack
 from comity.steps.engines.table import Table
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import UNBOUND, Found, Measured

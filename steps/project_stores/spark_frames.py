@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from comity.node.client import PermittedOutput
-from comity.node.client.engine_types import engine_type
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import FIXED, PSEUDONYM, REPLACEMENTS, Change, columns_of
+from comity.protocol.bodies.engine_media_types import engine_type
+from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, REPLACEMENTS, Change, columns_of
 from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, measured
@@ -20,13 +20,13 @@ from comity.steps.engines.port import Function
 from comity.steps.engines.restricting import narrowed, taken_out
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
-from comity.steps.permits.names import allowed_names, any_case, named
+from comity.steps.permits.column_names import allowed_names, any_case, named
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
 from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.client.subject_index import Subjects
+    from comity.node.subjects.subject_index import Subjects
     from comity.steps.permits.restriction import Restricted
 
 
@@ -50,7 +50,7 @@ class FrameRows(EngineRows):
 
     def meets(self, change: Change, values: PermitValues, tested: Function = lambda some: some) -> bool:
         """As `Result.meets`. `tested` may give the values in another type."""
-        from comity.steps.permits.replacing import meets
+        from comity.steps.permits.masking import meets
         from comity.steps.tables.arrow import pa
 
         if change.code == PSEUDONYM or (change.code == FIXED and not change.how):

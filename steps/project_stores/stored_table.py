@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.engine_types import is_in_engine
-from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.spelling import with_article
-from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
+from comity.node.subjects.subject_index import subject_text
+from comity.protocol.bodies.engine_media_types import is_in_engine
+from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
+from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
+from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, named
+from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
@@ -31,9 +32,8 @@ from comity.steps.permits.obligations import (
     require_alike,
     withholds,
 )
-from comity.steps.permits.replacing import meets
+from comity.steps.permits.original_types import arranged
 from comity.steps.permits.restriction import nested_columns, restricted
-from comity.steps.permits.same_kind import arranged
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
 from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns

@@ -13,7 +13,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_choice import require_filled
-from comity.steps.permits.names import named
+from comity.steps.permits.column_names import named
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.duckdb.store import DuckDB
 from comity.steps.storage.files.named_file import NamedFile

@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.forms import DatasetForm, TableReadForm
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
@@ -17,10 +17,10 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
 from comity.steps.engines.publishing import Published, publish, require_publishable
 from comity.steps.engines.reading import loaded_as, some_rows
 from comity.steps.engines.statements import tables_read
+from comity.steps.engines.step_written_tables import Before, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.project_stores.spark_frames import as_query

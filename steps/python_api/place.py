@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import asset_spelled, is_whole, with_article
+from comity.protocol.writing.spelling import asset_spelled, is_whole, with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
 from comity.steps.course.versions import NewVersion
@@ -49,7 +49,10 @@ class Place(ABC):
         """The table that was found, of Arrow or of pandas."""
 
     def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
-        """The table as a data frame of Spark. `read_version` verifies it. Raises: ConfigError: Spark does not have it."""
+        """The table as a data frame of Spark. `read_version` verifies it.
+
+        Raises: ConfigError: Spark does not have it.
+        """
         del read_version
         raise ConfigError(
             f"{self.asset.name} is not in Spark: give it a table= in Spark, or a load= that returns a Spark frame"

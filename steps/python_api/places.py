@@ -14,7 +14,7 @@ from typing import Any
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import is_whole
+from comity.protocol.writing.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.staged_output import StagedOutput

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
-from comity.node.client.engine_types import is_in_engine
 from comity.node.client.local_node import OUTSIDE, LocalNode, answers
+from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
-from comity.steps.course.comparing import advise
+from comity.steps.course.column_copies import advise
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
     ReadRefused,
@@ -30,8 +30,8 @@ from comity.steps.course.errors import (
     unavailable,
     unusable,
 )
-from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
+from comity.steps.course.withheld_messages import left_out
 from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
 from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
@@ -40,7 +40,7 @@ from comity.steps.node_access.node_place import NodePlace, chosen_place, client_
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
-from comity.steps.permits.names import replaced_names
+from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place import Place
 from comity.steps.python_api.places import WithCaller, places_of

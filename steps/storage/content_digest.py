@@ -14,7 +14,7 @@ from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from typing import Any, Final, cast
 
-from comity.protocol.spelling import with_article
+from comity.protocol.writing.spelling import with_article
 from comity.steps.storage.port import Measured
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest

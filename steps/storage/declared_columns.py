@@ -14,7 +14,7 @@ from comity.steps.permits.checking import Result
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.node.client.subject_index import Subjects
+    from comity.node.subjects.subject_index import Subjects
     from comity.steps.tables.columns import Window
 
 

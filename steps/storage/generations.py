@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from comity.protocol.errors import DecodeError
 
 if TYPE_CHECKING:
-    from comity.protocol.envelope import Header
-    from comity.protocol.execution import Actuation
+    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.writing.envelope import Header
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +55,10 @@ def digest_in(sidecar: bytes) -> str | None:
 def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     """The actuation in a sidecar. Nothing in it is verified."""
     # A step with a store of its project reads no sidecar, and need not load the forms of all records.
-    from comity.protocol.envelope import decode_record
-    from comity.protocol.execution import Actuation
-    from comity.protocol.records import decode_body
-    from comity.protocol.sidecar import decode_sidecar
+    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.exchange.sidecar import decode_sidecar
+    from comity.protocol.writing.body_decoding import decode_body
+    from comity.protocol.writing.envelope import decode_record
 
     try:
         said = decode_sidecar(sidecar)

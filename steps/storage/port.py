@@ -16,15 +16,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
-from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.client.forms import DatasetForm
+from comity.protocol.deciding.replaced_values import OLDER_ROWS
 from comity.protocol.errors import ComityError
 from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
-    from comity.node.client.subject_index import Subjects
-    from comity.protocol.sealing import Heading
+    from comity.node.subjects.subject_index import Subjects
+    from comity.protocol.exchange.sealing import Heading
     from comity.steps.storage.declared_columns import Declared
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches

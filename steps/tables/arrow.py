@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
-from comity.protocol.spelling import column_spelled, with_article
+from comity.protocol.writing.spelling import column_spelled, with_article
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
 from comity.steps.tables.formats import Format, UnwritableError, is_table, streams_itself, unwritable

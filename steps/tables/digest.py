@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from comity.protocol.encoding import pack
+from comity.protocol.writing.encoding import pack
 from comity.steps.tables.arrow import Table, pa, shows_no_value
 from comity.steps.tables.batches import steps
 from comity.steps.tables.formats import unwritable

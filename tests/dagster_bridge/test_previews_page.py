@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from comity.node.home.home import Home
-from comity.protocol.bundle import decode_bundle
+from comity.protocol.exchange.bundle import decode_bundle
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS
 from example_project import definitions

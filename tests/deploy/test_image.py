@@ -22,7 +22,7 @@ import yaml
 
 from comity.node.home.config import CONFIG_BYTES_MAX, config_in
 from comity.node.home.home import Home
-from comity.protocol.toml_document import parse_toml
+from comity.protocol.writing.toml_document import parse_toml
 from command_line import problem_of
 from houses import environment, found, short_folder
 from machine_tools import ROOT, cannot, tool

@@ -15,7 +15,7 @@ import trio
 import comity
 from api_calls import approver, equip
 from comity.node.client import ReleaseForm
-from comity.protocol.governance import AssetRule, Release
+from comity.protocol.bodies.governance import AssetRule, Release
 from houses import found, inhabited, short_folder
 from neighbours import conda_environment
 from page_visits import OFFICER, ask_for_pooled, issue, pair, with_page

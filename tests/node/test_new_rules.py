@@ -14,11 +14,11 @@ import houses
 from api_calls import equip, solo, step, submit
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.home.home import Home
 from comity.node.opening import read_home_contents
 from comity.node.signing import hand
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 from command_line import Said, comity
 from houses import DEADLINE_S, DRAFTED, found, hand_of, sign, street
 from waiting import Wait

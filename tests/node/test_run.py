@@ -30,8 +30,8 @@ from comity.node.opening import HomeContents, build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import Readiness
 from comity.node.upkeep import Upkeep
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ComityError, ConfigError, StoreError
+from comity.protocol.writing.envelope import SignedRecord
 from command_line import comity
 from houses import (
     DEADLINE_S,
@@ -397,7 +397,7 @@ async def test_a_node_goes_on_where_it_was(place: Path) -> None:
 async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
     from comity.node.client.forms import OutputForm, StepForm
     from comity.node.signing.credentials import Wish, issued
-    from comity.protocol.identifiers import sha256
+    from comity.protocol.writing.identifiers import sha256
     from houses import hand_of
 
     houses = {member: await here.start(home) for member, home in homes.items()}

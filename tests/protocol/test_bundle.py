@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.verification import KeyDirectory, verify
-from comity.protocol.bundle import Bundle, close, decode_bundle, dependencies, governing_bodies
-from comity.protocol.encoding import decode_value, encode
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.governance import Epoch
+from comity.protocol.deciding.state import AnyRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import Epoch
+from comity.protocol.exchange.bundle import Bundle, close, decode_bundle, dependencies, governing_bodies
 from comity.protocol.limits import BUNDLE_BYTES_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.state import AnyRecord
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import decode_value, encode
+from comity.protocol.writing.envelope import SignedRecord
 from specimens import NORTH, SOUTH, certificate, digest, specimens
 
 RECORDS = specimens()

@@ -9,8 +9,11 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.signing import add_signature
-from comity.protocol.encoding import decode_value, encode
-from comity.protocol.envelope import (
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import BODY_BYTES_MAX, HEADER_BYTES_MAX, SIGNATURES_MAX, VOTE_BYTES_MAX
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import decode_value, encode
+from comity.protocol.writing.envelope import (
     PAYLOAD_TYPE,
     Signature,
     SignedRecord,
@@ -21,10 +24,7 @@ from comity.protocol.envelope import (
     record_id,
     seal_header,
 )
-from comity.protocol.errors import DecodeError
-from comity.protocol.kinds import KINDS
-from comity.protocol.limits import BODY_BYTES_MAX, HEADER_BYTES_MAX, SIGNATURES_MAX, VOTE_BYTES_MAX
-from comity.protocol.records import decode_body
+from comity.protocol.writing.kinds import KINDS
 from reference_encoding import reference_encode
 from specimens import NORTH, SOUTH, Pen, digest, key, specimens
 

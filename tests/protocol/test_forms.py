@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.protocol.encoding import Form, decode, decode_value, encode
+from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.kinds import KINDS
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN
+from comity.protocol.writing.encoding import Form, decode, decode_value, encode
+from comity.protocol.writing.kinds import KINDS
 from reference_encoding import misspell, misspellings, reference_encode
 from strategies import forms, of_form
 

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 
-from comity.protocol.encoding import Form, decode_value, encode
 from comity.protocol.errors import DecodeError
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     AskFrame,
     CosignedFrame,
     CosignFrame,
@@ -27,6 +26,7 @@ from comity.protocol.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, FRAME_BYTES_MAX
+from comity.protocol.writing.encoding import Form, decode_value, encode
 from strategies import of_form
 
 REQUESTS: tuple[type[Form], ...] = (AskFrame, FetchFrame, FeedFrame, HeadFrame, OfferFrame, CosignFrame)

@@ -11,11 +11,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from comity.protocol.bundle import Bundle, decode_bundle
-from comity.protocol.encoding import decode_value, encode
-from comity.protocol.envelope import Signature, assemble, decode_record, seal_header
 from comity.protocol.errors import DecodeError
-from comity.protocol.frames import (
+from comity.protocol.exchange.bundle import Bundle, decode_bundle
+from comity.protocol.exchange.frames import (
     AskFrame,
     FetchFrame,
     PageFrame,
@@ -23,9 +21,11 @@ from comity.protocol.frames import (
     decode_request,
     encode_frame,
 )
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX, BUNDLE_BYTES_MAX, FRAME_BYTES_MAX, RECORD_BYTES_MAX
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import decode_value, encode
+from comity.protocol.writing.envelope import Signature, assemble, decode_record, seal_header
+from comity.protocol.writing.identifiers import sha256
 from specimens import NORTH, Pen, digest, specimens
 from strategies import values
 

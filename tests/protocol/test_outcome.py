@@ -9,9 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.protocol.encoding import decode, encode
-from comity.protocol.errors import DecodeError
-from comity.protocol.outcome import (
+from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
     Mode,
@@ -35,6 +33,8 @@ from comity.protocol.outcome import (
     supports,
     union,
 )
+from comity.protocol.errors import DecodeError
+from comity.protocol.writing.encoding import decode, encode
 
 ITEMS, COLUMNS = 4, 3
 FULL = full_extent(ITEMS, COLUMNS)

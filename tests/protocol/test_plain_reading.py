@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.protocol import envelope
-from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
+from comity.protocol.writing import envelope
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 from specimens import specimens
 
 RECORDS = {kind: record.encoded() for kind, record in specimens().items()}

@@ -12,12 +12,26 @@ import pytest
 
 from comity.attestation.authority.epochs import faults_tolerated, quorum_of
 from comity.attestation.authority.signing import key_id
-from comity.protocol import frames
-from comity.protocol.encoding import Form, decode_value
-from comity.protocol.envelope import PAYLOAD_TYPE, Header
-from comity.protocol.governance import ColumnName, Suite
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import (
+from comity.protocol.bodies.governance import ColumnName, Suite
+from comity.protocol.bodies.outcome import (
+    Cause,
+    Extent,
+    Mode,
+    Obligation,
+    Outcome,
+    Parameter,
+    Ranges,
+    Term,
+    full_extent,
+    meet,
+    supports,
+)
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.exchange import frames
+from comity.protocol.limits import MEMBERS_MAX
+from comity.protocol.writing.encoding import Form, decode_value
+from comity.protocol.writing.envelope import PAYLOAD_TYPE, Header
+from comity.protocol.writing.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,
@@ -32,20 +46,6 @@ from comity.protocol.identifiers import (
     ShortText,
     SpiffeId,
     Timestamp,
-)
-from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.outcome import (
-    Cause,
-    Extent,
-    Mode,
-    Obligation,
-    Outcome,
-    Parameter,
-    Ranges,
-    Term,
-    full_extent,
-    meet,
-    supports,
 )
 from specimens import NORTH, key, specimens
 from strategies import forms
@@ -160,10 +160,10 @@ def of_records() -> list[type[Form]]:
     """The forms of which records are made: not the bundle's, which is on its own page, and not those of nodes."""
     others = (
         frames.__name__,
-        "comity.protocol.notices",
-        "comity.protocol.extracts",
-        "comity.protocol.evidence",
-        "comity.protocol.bundle",
+        "comity.protocol.exchange.notices",
+        "comity.protocol.deciding.extracts",
+        "comity.protocol.deciding.evidence",
+        "comity.protocol.exchange.bundle",
     )
     elsewhere = {form for form in forms() if form.__module__ in others}
     return [form for form in forms() if form not in elsewhere | ELSEWHERE]

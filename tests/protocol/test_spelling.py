@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import ColumnName
-from comity.protocol.identifiers import AssetId, AssetPattern, pattern_matches
-from comity.protocol.spelling import (
+from comity.protocol.writing.identifiers import AssetId, AssetPattern, pattern_matches
+from comity.protocol.writing.spelling import (
     asset_spelled,
     assets_as_written,
     column_as_written,

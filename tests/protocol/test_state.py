@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.attestation.authority.verification import KeyDirectory, verify
-from comity.protocol.execution import Observation
-from comity.protocol.governance import Epoch, OwnerPolicy, Revocation
-from comity.protocol.records import decode_body
-from comity.protocol.state import ORGANIZATION, AnyRecord, State, number_key
-from comity.protocol.unread_records import read_brief
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import Epoch, OwnerPolicy, Revocation
+from comity.protocol.deciding.state import ORGANIZATION, AnyRecord, State, number_key
+from comity.protocol.deciding.unread_records import read_brief
+from comity.protocol.writing.body_decoding import decode_body
 from specimens import NORTH, SALT, SOUTH, T0, Pen, certificate, digest, specimens
 
 GENESIS = specimens()["epoch"]

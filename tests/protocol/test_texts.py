@@ -10,11 +10,11 @@ import msgspec
 import msgspec.inspect as mi
 import pytest
 
-from comity.protocol.encoding import Form
-from comity.protocol.execution import Partition
-from comity.protocol.governance import ColumnName
-from comity.protocol.identifiers import SHOWN, ShortText
-from comity.protocol.outcome import Parameter
+from comity.protocol.bodies.execution import Partition
+from comity.protocol.bodies.governance import ColumnName
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.writing.encoding import Form
+from comity.protocol.writing.identifiers import SHOWN, ShortText
 from strategies import forms
 
 VECTORS: dict[str, list[dict[str, str]]] = json.loads(

@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_document import Written, parse_toml
+from comity.protocol.writing.toml_document import Written, parse_toml
 
 BYTES_MAX = 100_000
 TEXT = """\

@@ -25,8 +25,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peers import peers_from
 from comity.node.core.service import Service
-from comity.protocol.envelope import decode_record
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from next_epochs import commits, successor
 from nodes import Inline, TrioClock, until

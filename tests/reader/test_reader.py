@@ -25,13 +25,13 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
-from comity.protocol import governance
-from comity.protocol.bundle import Bundle
-from comity.protocol.editions import Edition
+from comity.protocol.bodies import governance
+from comity.protocol.bodies.execution import Content
+from comity.protocol.bodies.governance import OwnerPolicy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Content
-from comity.protocol.governance import OwnerPolicy
-from comity.protocol.sealing import salted
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.exchange.sealing import salted
 from made_evidence import nitro
 from next_epochs import after_a_ballot
 from stories import Pooled, permit_of, roots_of

@@ -13,10 +13,10 @@ from comity.node.clearance.request import Remedy, Unmet
 from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.intents.work import keys
-from comity.protocol.editions import Edition
-from comity.protocol.execution import ShareRelease
-from comity.protocol.frames import KeysFrame
-from comity.protocol.sealing import keys_subject
+from comity.protocol.bodies.execution import ShareRelease
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.exchange.frames import KeysFrame
+from comity.protocol.exchange.sealing import keys_subject
 from comity.steps.node_access import attesting_client
 from made_tpm import ROOT, MadeTpm
 from scripted import copy

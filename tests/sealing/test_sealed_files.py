@@ -15,7 +15,7 @@ from random import Random
 import msgpack
 import pytest
 
-from comity.protocol.sealing import MAGIC, Heading, salt_of, secret_id
+from comity.protocol.exchange.sealing import MAGIC, Heading, salt_of, secret_id
 from comity.steps.storage.disk import sealed_files
 from comity.steps.storage.disk.sealed_files import PART_BYTES, decrypted, sealed_in, sealing
 from comity.steps.storage.port import FileError

@@ -14,9 +14,9 @@ import comity
 import command_line
 from agents import Holder, agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.memory_folder import MEMORY_VARIABLE
-from comity.protocol.sealing import MAGIC
-from comity.steps.storage.files import in_place
+from comity.node.host.memory_folder import MEMORY_VARIABLE
+from comity.protocol.exchange.sealing import MAGIC
+from comity.steps.storage.files import sealing_in_place
 from dagster_runs import failure
 from scripted import copy, files, make
 from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, in_clear, sealed_study, table
@@ -225,8 +225,10 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     assert [each.code for each in north.bridge.releasable(copy_now).causes] == ["copy_not_sealed"]
 
     with monkeypatch.context() as killed, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        killed.setattr(in_place.os.path, "samestat", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
-        in_place.Sealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
+        killed.setattr(
+            sealing_in_place.os.path, "samestat", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt)
+        )
+        sealing_in_place.Sealer(north.reader(), NORTH, bytes(32)).seal(str(own), lambda *_: None)
     assert files(own) == before
     assert [north.comity("key", "seal", each)["changed"] for each in (own, study.shared, own)] == [2, 1, 0]
     assert in_clear(here.place) == []

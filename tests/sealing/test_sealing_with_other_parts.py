@@ -18,11 +18,11 @@ import command_line
 from agents import agent, serving
 from comity.node.client import NodeError
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
-from comity.node.client.memory_folder import MEMORY_VARIABLE
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
-from comity.protocol.editions import Edition
-from comity.protocol.sealing import MAGIC
+from comity.node.host.memory_folder import MEMORY_VARIABLE
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.exchange.sealing import MAGIC
 from ports import free_ports
 from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make

@@ -20,14 +20,14 @@ from comity.attestation.authority import epochs as epochs_module
 from comity.attestation.authority import verification as verification_module
 from comity.attestation.authority.epochs import faults_tolerated
 from comity.attestation.machines import holdings as holdings_module
-from comity.attestation.machines import succession as succession_module
-from comity.node.core import answering as answering_module
-from comity.node.core.choosing import Choosing
+from comity.attestation.machines import next_epoch as succession_module
+from comity.node.core import peer_requests as answering_module
 from comity.node.core.core import CoalitionCore
-from comity.protocol import envelope as envelope_module
-from comity.protocol import records as records_module
-from comity.protocol.encoding import decode
-from comity.protocol.frames import PageFrame
+from comity.node.core.next_epoch import Choosing
+from comity.protocol.exchange.frames import PageFrame
+from comity.protocol.writing import body_decoding as records_module
+from comity.protocol.writing import envelope as envelope_module
+from comity.protocol.writing.encoding import decode
 
 SEEDS, THOROUGH_SEEDS = 30, 1_000
 BACK_S = 10.0

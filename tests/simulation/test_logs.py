@@ -17,7 +17,7 @@ from comity.node.core import service
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.own_log import controls
 from comity.node.store.notes import Cosigned, KeptCheckpoint
-from comity.protocol.identifiers import member_of
+from comity.protocol.writing.identifiers import member_of
 from witnessed_logs import Coalition, Member, let_pass
 
 pytestmark = pytest.mark.slow

@@ -16,9 +16,9 @@ from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.tally import full_extents
 from comity.attestation.machines import requester as requester_module
 from comity.attestation.machines import voter as voter_module
-from comity.protocol import outcome as outcome_module
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.outcome import Extent, Mode, Outcome, execute
+from comity.protocol.bodies import outcome as outcome_module
+from comity.protocol.bodies.outcome import Extent, Mode, Outcome, execute
+from comity.protocol.writing.envelope import SignedRecord
 from simulation import LIARS, Faults, Simulation
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 

@@ -10,7 +10,7 @@ import pytest
 
 from comity.attestation.judgement.tally import Permitted, RefusedByQuorum, tally
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
-from comity.protocol.outcome import Mode
+from comity.protocol.bodies.outcome import Mode
 from next_epochs import commits, successor
 from simulation import Faults, Simulation, two_faced
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World

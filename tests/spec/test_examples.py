@@ -23,8 +23,10 @@ from comity.attestation.logs.witness import AddCheckpoint
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.rules import compile_rules
 from comity.gossip import framing
-from comity.protocol import frames
-from comity.protocol.identifiers import (
+from comity.protocol.bodies.outcome import Outcome
+from comity.protocol.exchange import frames
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,
@@ -34,9 +36,7 @@ from comity.protocol.identifiers import (
     member_of,
     pattern_matches,
 )
-from comity.protocol.kinds import KINDS
-from comity.protocol.outcome import Outcome
-from comity.protocol.records import decode_body
+from comity.protocol.writing.kinds import KINDS
 from made_logs import KEY, ORIGIN, OTHER_KEY, rfc_proof, rfc_root, signed
 from spec_examples import SPEC, differs, example_of, shown
 from specimens import NORTH as GOLDEN_NORTH

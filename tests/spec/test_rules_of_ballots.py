@@ -12,8 +12,8 @@ from comity.attestation.machines.ballots import Choice, Said, may_commit, may_pr
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
-from comity.protocol.envelope import SignedRecord, decode_record
-from comity.protocol.frames import OfferFrame, decode_request
+from comity.protocol.exchange.frames import OfferFrame, decode_request
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor

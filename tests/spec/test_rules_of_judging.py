@@ -17,13 +17,13 @@ from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.requester_events import AskAgain, Declined, IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreVote
-from comity.protocol import envelope
-from comity.protocol.bundle import Bundle
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError, VerificationError
-from comity.protocol.execution import Intent
-from comity.protocol.kinds import KINDS
-from comity.protocol.records import decode_body
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing import envelope
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.kinds import KINDS
 from stories import Pooled, permit_of
 from world import ENGINE, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, World, policy_body, taxonomy_body
 

@@ -20,11 +20,11 @@ from comity.node.cli.membership import coalition_sign
 from comity.node.coalition import coalition_file, signed_successors
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certify
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.home.home import Home
 from comity.node.signing.hand import now
-from comity.protocol.envelope import assemble
 from comity.protocol.errors import ConfigError, VerificationError
+from comity.protocol.writing.envelope import assemble
 from comity.steps.evidence import measurement
 from comity.steps.evidence.measurement import measure_code, measure_context
 from command_line import comity

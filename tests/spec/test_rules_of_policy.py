@@ -17,8 +17,8 @@ from comity.attestation.policy.engine import PolicyFault, evaluate
 from comity.attestation.policy.guard import STACK_BYTES, read_statements
 from comity.attestation.policy.lint import lint
 from comity.attestation.policy.rules import compile_rules
+from comity.protocol.bodies.outcome import Mode, Outcome
 from comity.protocol.errors import DecodeError
-from comity.protocol.outcome import Mode, Outcome
 from next_epochs import successor
 from policy_worlds import REQUEST
 from spec_sentences import sentences

@@ -8,8 +8,6 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.signing import sign_header
-from comity.protocol.encoding import decode_value, encode, pack
-from comity.protocol.envelope import SignedRecord, assemble, body_reference, seal_header
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import (
     ACTUATION_BYTES_MAX,
@@ -17,7 +15,9 @@ from comity.protocol.limits import (
     BODY_BYTES_MAX,
     VOTE_BYTES_MAX,
 )
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import decode_value, encode, pack
+from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, seal_header
 from specimens import key, specimens
 
 BOUNDS = {

@@ -18,14 +18,14 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.answering import answer_peer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
+from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.frames import AskFrame, VoteFrame, decode_answer, encode_frame
-from comity.protocol.identifiers import sha256
+from comity.protocol.exchange.frames import AskFrame, VoteFrame, decode_answer, encode_frame
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running
 from world import ENGINES, FOUR, NORTH, SOUTH, START, World
@@ -55,7 +55,9 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
         outputs=[OutputForm(asset="plain/a")],
     )
     answer = await node.service.call(
-        lambda: decisions.submit(node.core, form, authorities.Defaults(purpose="care", credential=credential))
+        lambda: decisions.submit(
+            node.core, form, credentials_and_tickets.Defaults(purpose="care", credential=credential)
+        )
     )
     intent = bytes.fromhex(answer.intent)
 

@@ -18,9 +18,9 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
 from comity.node.coalition.rule_lines import PERSONAL_RULE
 from comity.node.coalition.scripted_tables import scripted_tables
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.writing.identifiers import pattern_matches
 from scripted import _CODE, copy, make
 from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 

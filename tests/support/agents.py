@@ -19,7 +19,7 @@ from comity.node.client.agent_client import AgentClient
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.keystore import author_from_key
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from command_line import comity
 from studies import Member, Studies, policy

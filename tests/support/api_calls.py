@@ -20,9 +20,9 @@ from comity.node.client import (
 )
 from comity.node.home.keystore import create_key
 from comity.node.signing.credentials import Wish, issued
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Purpose
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import Purpose
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from world import NORTH
 

@@ -9,9 +9,9 @@ from typing import Any
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, ClassWorking, Fault, Judgement
 from comity.attestation.judgement.judge import judge
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, ScopeEpoch
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 from world import INSTITUTE, START, World
 
 

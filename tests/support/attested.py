@@ -12,13 +12,13 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evidence.verdict import Given, platform_of
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.evidence import Quoted, binding_of, output_statement, tpm_named
-from comity.protocol.execution import Attestation, Challenge, Content, ContextMeasurement
-from comity.protocol.governance import Endorsement, ReferenceValues
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
+from comity.protocol.bodies.governance import Endorsement, ReferenceValues
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import Quoted, binding_of, output_statement, tpm_named
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from made_evidence import Made, measured, nitro, snp, tdx
 from made_tpm import MadeTpm
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key

@@ -22,8 +22,8 @@ from comity.node.audit.report import Writer
 from comity.node.audit.statement import Audit
 from comity.node.audit.tables import rows_in, sheet_head, sheet_line
 from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
-from comity.protocol.governance import Release
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import Release
+from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
 from waiting import Wait

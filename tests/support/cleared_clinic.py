@@ -26,13 +26,13 @@ from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, S
 from comity.node.client.forms import VerificationForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.client.problems import Refused
-from comity.node.client.subject_client import permit_values
 from comity.node.core.service import Service
 from comity.node.home.home import Home
 from comity.node.signing.hand import now
-from comity.protocol.frames import AskVoucherFrame, RecordsFrame, decode_answer, encode_frame
-from comity.protocol.sealing import MAGIC
-from comity.protocol.vouchers import ToVouch, VoucherStatement
+from comity.node.subjects.subject_client import permit_values
+from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
+from comity.protocol.exchange.frames import AskVoucherFrame, RecordsFrame, decode_answer, encode_frame
+from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.disk.asset_folder import read_sidecar
 from comity.steps.storage.disk.sealed_files import sealed_at
 from comity.steps.storage.port import Slot

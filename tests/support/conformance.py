@@ -15,19 +15,19 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import AskArrived, SendVote
-from comity.protocol.bundle import Bundle
-from comity.protocol.column_classes import ClassedColumns, column_key
-from comity.protocol.contradictions import proof_of
-from comity.protocol.editions import BOUNDS, Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import ColumnNote, Content, Item, ItemClass, Observation
-from comity.protocol.extracts import extract_of
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.contradictions import proof_of
+from comity.protocol.bodies.execution import ColumnNote, Content, Item, ItemClass, Observation
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.code_reviews import AUTHORED, REVIEWED
+from comity.protocol.deciding.column_classes import ClassedColumns, column_key
+from comity.protocol.deciding.editions import BOUNDS, Edition
+from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.deciding.vouchers import RecognisedEpoch
+from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
-from comity.protocol.outcome import Obligation
-from comity.protocol.reviews import AUTHORED, REVIEWED
-from comity.protocol.vouchers import RecognisedEpoch
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from next_epochs import successor
 from regions import VOUCHED_RULE, Border, recognition_of
 from stories import COLUMNS, crossing, permit_of, released, share

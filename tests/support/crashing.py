@@ -15,18 +15,18 @@ from typing import Any, Literal, TypeVar
 from comity.attestation.machines.holdings import Holdings
 from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.answering import answer_peer, head_records
 from comity.node.core.batches import Brought
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
+from comity.node.core.peer_requests import answer_peer, head_records
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.envelope import decode_record
 from comity.protocol.errors import StoreError
-from comity.protocol.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
-from comity.protocol.identifiers import sha256
+from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from world import ENGINES, START, World
 
@@ -286,7 +286,9 @@ class Story:
             code=sha256(b"code").hex(),
             outputs=[OutputForm(asset=asset)],
         )
-        defaults = authorities.Defaults("care", self.world[name].credentials["automation/main"][1].id)
+        defaults = credentials_and_tickets.Defaults(
+            "care", self.world[name].credentials["automation/main"][1].id
+        )
         for _ in range(20):
             answer = self.at(name, lambda core: decisions.submit(core, form, defaults))
             if answer is None:

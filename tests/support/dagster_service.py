@@ -17,7 +17,7 @@ from typing import Any
 import dagster as dg
 from dagster._core.instance import InstanceRef
 
-from comity.node.client.dagster_webserver import Launch, OrchestratorError, RunState, Webserver
+from comity.node.launching.dagster_webserver import Launch, OrchestratorError, RunState, Webserver
 from ports import free_ports
 
 DEADLINE_S = 120.0

@@ -47,8 +47,8 @@ from comity.node.run import Ready, read_home_contents, run_node
 from comity.node.store.agent_requests import AgentRequest, AgentRequests
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.identifiers import sha256
 from command_line import comity as command
 from houses import EarlierClock, RunningHouse, card_of, draft, join, make_member, sign
 from ports import free_ports

@@ -36,7 +36,7 @@ from comity.node.home.owner_files import PUBLIC, write_file
 from comity.node.maintenance.new_home import NewHome, make_home
 from comity.node.run import HomeContents, Ready, read_home_contents, run_node
 from comity.node.signing.hand import Hand, passphrase_from
-from comity.protocol.governance import Policy, Taxonomy
+from comity.protocol.bodies.governance import Policy, Taxonomy
 from memory_network import MemoryNetwork, MemoryTransport
 from waiting import Wait
 from world import FOUR, policy_body, taxonomy_body

@@ -13,8 +13,8 @@ from comity.node.coalition.coalition_file import read_coalition
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import load_key
 from comity.node.store.queries import Store
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.writing.body_decoding import decode_body
 
 
 def _node_of(home, member):

@@ -11,7 +11,7 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Checkpoint, sign_note
 from comity.attestation.logs.origins import SignedCheckpoint, origin_of
 from comity.attestation.logs.tree import HashOf
-from comity.protocol.governance import NodeCertificate
+from comity.protocol.bodies.governance import NodeCertificate
 
 MEMBER = "north.example"
 COALITION = sha256(b"coalition").digest()

@@ -43,9 +43,9 @@ from comity.node.store.rows import (
     wanted_statuses,
     withheld_bytes,
 )
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError, StoreError
-from comity.protocol.kinds import Log
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.kinds import Log
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")

@@ -12,10 +12,10 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.protocol.bundle import Bundle
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Commit, Member
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.governance import Commit, Member
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key
 
 EAST = "clinic-east.example"

@@ -17,7 +17,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.gossiping import Gossiping
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from memory_network import MemoryNetwork, MemoryTransport
 from memory_store import MemoryStore
 from world import ENGINES, START, Organization, World

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.store.tables import definitions
-from comity.protocol.control import control_subject
+from comity.protocol.bodies.control_changes import control_subject
 
 
 def make_older(store: Path, schema: int) -> None:

@@ -17,8 +17,8 @@ from comity.node.client import ContextForm, StepAnswer, StepForm
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.signing.credentials import Wish, issued
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from world import FOUR, NORTH, SOUTH
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from world import policy_body
 
 RULES = """

@@ -20,8 +20,8 @@ from comity.attestation.policy.engine import (
     evaluate,
 )
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.encoding import encode
-from comity.protocol.outcome import Outcome
+from comity.protocol.bodies.outcome import Outcome
+from comity.protocol.writing.encoding import encode
 
 BASE: Final = '@id("base") permit (principal, action, resource);\n'
 

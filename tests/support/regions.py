@@ -9,14 +9,14 @@ from typing import Any
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.carrying import Carrier, Collection
-from comity.attestation.machines.gathering import certificate_records
+from comity.attestation.machines.records_for_ask import certificate_records
 from comity.attestation.machines.vouching import decline_of, stated, word_on
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord, decode_record
-from comity.protocol.execution import Actuation, Crossing, Item, ItemClass, Vouched
-from comity.protocol.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
-from comity.protocol.governance import AssetRule, Recognition
-from comity.protocol.vouchers import ToVouch, origin_of
+from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
+from comity.protocol.bodies.governance import AssetRule, Recognition
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.vouchers import ToVouch, origin_of
+from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 from world import RULES, START, Organization, World, policy_body
 
 VOUCHED_RULE = """

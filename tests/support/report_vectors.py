@@ -28,7 +28,7 @@ OF_AUDIT = """completeness findings headline missing_rows old_versions page past
 verdict witnesses"""
 WORDED = {
     **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
-    "node/client/engine_types.py": None,
+    "protocol/bodies/engine_media_types.py": None,
     "node/messages/version_states.py": None,
     "node/messages/sentences.py": {
         "cause_sentence",
@@ -38,7 +38,7 @@ WORDED = {
         "_REVIEWER",
     },
     "node/messages/terms.py": {"cause_form", "_followed"},
-    "protocol/value_obligations.py": {"in_words"},
+    "protocol/deciding/value_obligations.py": {"in_words"},
 }
 """The files whose phrases reach a report, each with its definitions if not all of them do."""
 

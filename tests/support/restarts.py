@@ -18,21 +18,21 @@ from typing import Any, TypeVar
 
 from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
+from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.contradictions import slot_of
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import StoreError
-from comity.protocol.execution import Intent
-from comity.protocol.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.identifiers import sha256
 from crashing import BACK_S, Clock, Death, Killed, MortalStore
 from simulation import check_permit
 from world import ENGINES, START, World
@@ -387,7 +387,9 @@ class Town:
             code=sha256(b"code").hex(),
             outputs=[OutputForm(asset=asset)],
         )
-        defaults = authorities.Defaults("care", self.world[name].credentials["automation/main"][1].id)
+        defaults = credentials_and_tickets.Defaults(
+            "care", self.world[name].credentials["automation/main"][1].id
+        )
 
         def look() -> None:
             if (name, asset) in self.made or (name, asset) in self.refused:

@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import assemble, body_reference, seal_header
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
-from comity.protocol.sidecar import Sidecar
+from comity.protocol.exchange.sidecar import Sidecar
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import assemble, body_reference, seal_header
+from comity.protocol.writing.identifiers import sha256
 from specimens import digest, specimens
 
 

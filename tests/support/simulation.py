@@ -33,9 +33,9 @@ from comity.attestation.machines.requester_events import (
     WakeAt,
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Permit, Refusal, Vote
-from comity.protocol.outcome import Mode, Outcome, execute, extent_within, supports
+from comity.protocol.bodies.execution import Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import Mode, Outcome, execute, extent_within, supports
+from comity.protocol.writing.envelope import SignedRecord
 from world import START, Organization, World
 
 Liar = Callable[["Simulation", Organization, SignedRecord], list[SignedRecord]]
@@ -257,7 +257,7 @@ LIARS: dict[str, Liar] = {"yes_man": yes_man, "naysayer": naysayer, "two_faced":
 def _rewrite(
     organization: Organization, vote: SignedRecord, outcome: Callable[[Any], Outcome]
 ) -> SignedRecord:
-    from comity.protocol.records import decode_body
+    from comity.protocol.writing.body_decoding import decode_body
 
     body: Any = decode_body(vote)
     intent = organization.holdings.get(body.intent)

@@ -16,10 +16,8 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.signing import SigningKey, add_signature, sign_record
-from comity.protocol.accountability import Checkpoint, Cosignature, Erased, Misbehaviour
-from comity.protocol.encoding import Form, encode
-from comity.protocol.envelope import Header, SignedRecord, body_reference
-from comity.protocol.execution import (
+from comity.protocol.bodies.accountability import Checkpoint, Cosignature, Erased, Misbehaviour
+from comity.protocol.bodies.execution import (
     Actuation,
     Appraisal,
     Ask,
@@ -46,7 +44,7 @@ from comity.protocol.execution import (
     Verification,
     Vote,
 )
-from comity.protocol.governance import (
+from comity.protocol.bodies.governance import (
     Acknowledgement,
     Address,
     AssetRule,
@@ -70,11 +68,13 @@ from comity.protocol.governance import (
     Suspension,
     Taxonomy,
 )
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Cause, Extent, Mode, Obligation, Outcome
+from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation, Outcome
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.vouchers import Destination, RecognisedEpoch, Voucher, VoucherStatement, Word
 from comity.protocol.pooling.records import Offer, Question
-from comity.protocol.vouchers import Destination, RecognisedEpoch, Voucher, VoucherStatement, Word
+from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
+from comity.protocol.writing.identifiers import sha256
 
 T0 = 1_800_000_000
 YEAR = 365 * 24 * 3600

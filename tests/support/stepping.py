@@ -6,17 +6,19 @@ import dataclasses
 
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode
 from world import World
 
 CODE = sha256(b"code").hex()
 
 
-def defaults(world: World, name: str) -> authorities.Defaults:
-    return authorities.Defaults(purpose="care", credential=world[name].credentials["automation/main"][1].id)
+def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
+    return credentials_and_tickets.Defaults(
+        purpose="care", credential=world[name].credentials["automation/main"][1].id
+    )
 
 
 def step(output: str, *inputs: str, run: str = "run-1", **changes: object) -> StepForm:

@@ -38,9 +38,9 @@ from comity.node.home.home import Home
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.run import HomeContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
-from comity.protocol.editions import Edition
-from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import KINDS
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.kinds import KINDS
 from command_line import comity
 from home_contents import without_fate
 from houses import DEADLINE_S, EarlierClock, LocalTransport, short_folder

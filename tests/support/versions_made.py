@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
-from comity.node.facts.unnamed_runs import realm_under
+from comity.node.facts.automation_credentials import realm_under
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode
 from world import World
 
@@ -38,7 +38,7 @@ async def asked(
         outputs=[OutputForm(asset=output, reversible=reversible)],
         inputs=[InputForm(name) for name in inputs],
     )
-    defaults = authorities.Defaults(purpose="care", credential=credential.id)
+    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential.id)
     answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 

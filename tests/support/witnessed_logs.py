@@ -27,11 +27,17 @@ from comity.node.core.own_log import OwnLog
 from comity.node.core.service import Service
 from comity.node.core.witnessing import Witnessing
 from comity.node.store.notes import KeptCheckpoint
-from comity.protocol.execution import Observation
-from comity.protocol.frames import CosignedFrame, CosignFrame, decode_answer, decode_request, encode_frame
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.exchange.frames import (
+    CosignedFrame,
+    CosignFrame,
+    decode_answer,
+    decode_request,
+    encode_frame,
+)
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.identifiers import sha256
 from crashing import Killed, MortalStore
 from memory_network import MemoryNetwork, MemoryTransport
 from nodes import Inline, TrioClock

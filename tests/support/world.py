@@ -15,8 +15,8 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.gathering import VOTES_WAIT_S
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
     Declined,
@@ -29,10 +29,7 @@ from comity.attestation.machines.requester_events import (
     WakeAt,
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, Voter
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.evidence import binding_of
-from comity.protocol.execution import (
+from comity.protocol.bodies.execution import (
     Actuation,
     Attestation,
     CodeReference,
@@ -50,7 +47,7 @@ from comity.protocol.execution import (
     Transition,
     Verification,
 )
-from comity.protocol.governance import (
+from comity.protocol.bodies.governance import (
     AssetRule,
     AuthorityClass,
     ColumnClass,
@@ -66,9 +63,12 @@ from comity.protocol.governance import (
     Suspension,
     Taxonomy,
 )
-from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Cause
-from comity.protocol.reviews import OUTCOMES, parameters_of
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.deciding.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import binding_of
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 
 START = 1_800_000_000
 """The world's present, in whole seconds."""
@@ -563,7 +563,7 @@ class World:
 
 
 def digest_of(body: msgspec.Struct) -> bytes:
-    from comity.protocol.encoding import encode
+    from comity.protocol.writing.encoding import encode
 
     return sha256(encode(body))
 

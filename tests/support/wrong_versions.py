@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.node.client.forms import TermForm, VerificationForm
 from comity.node.core.heads import standing_heads
-from comity.node.intents.work import reports
+from comity.node.intents.work import verifications
 from comity.node.views import lineage as ancestry
 from comity.node.views.version_reports import said_of
 from nodes import RunningNode
@@ -16,7 +16,7 @@ from world import INSTITUTE, NORTH, SOUTH, World
 
 async def say(node: RunningNode, version: bytes, outcome: Any = "failed") -> Any:
     form = VerificationForm(version.hex(), outcome, checks=[TermForm("row_count_wrong")])
-    return await node.service.call(lambda: reports.verify_version(node.core, form))
+    return await node.service.call(lambda: verifications.verify_version(node.core, form))
 
 
 def head(node: RunningNode, asset: str) -> bytes | None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from comity.node.client.agent_client import AgentClient
     from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails
     from comity.node.signing.agents import Narrowing, Owner
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 app = new_app("agent", "See the requests of agents, and suspend, resume or narrow them.")
 

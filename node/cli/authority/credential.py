@@ -29,8 +29,8 @@ from comity.node.cli.terminal.words import minute, short, when
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import CredentialEntry, RevocationEntry, RevokedRecord
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
-    from comity.protocol.governance import Credential
+    from comity.protocol.bodies.governance import Credential
+    from comity.protocol.writing.envelope import SignedRecord
 
 
 class Action(StrEnum):
@@ -198,7 +198,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
         named: whether the user named the assets. By default they are all assets of the organization.
     """
     from comity.node.signing.known_names import known_names
-    from comity.protocol.extracts import source_of
+    from comity.protocol.deciding.extracts import source_of
 
     known = known_names(hand)
     warnings: list[str] = []
@@ -214,7 +214,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
 
 
 def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
-    from comity.protocol.extracts import source_of
+    from comity.protocol.deciding.extracts import source_of
 
     named = [f"extracts of {source_of(each)}" if source_of(each) else each for each in body.assets]
     console.print(f"Credential {record.id.hex()}")

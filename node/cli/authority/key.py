@@ -24,7 +24,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.maintenance.renewal import Renewed
+    from comity.node.maintenance.key_renewal import Renewed
     from comity.node.signing.hand import Hand
 
 app = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
@@ -102,7 +102,7 @@ def key_show(
     runs without a shell, signs its standard input, and prints the signature. Each signature may take 60 seconds, or
     COMITY_KEY_TIMEOUT_S.
     """
-    from comity.node.coalition.successors import read_keys
+    from comity.node.coalition.next_epoch_drafts import read_keys
     from comity.node.home import remembered_devices
     from comity.node.home.keystore import public_value
 
@@ -216,7 +216,7 @@ def _doubted(since: str) -> int:
 def _renew(at: Signer, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
     from comity.node.home.home import ORGANIZATION_KEY
     from comity.node.home.restores import confirming, read_restores, undone_by
-    from comity.node.maintenance.renewal import Taken, has_dropped_key, renew
+    from comity.node.maintenance.key_renewal import Taken, has_dropped_key, renew
 
     hand = at.hand()
     taken = Taken(since) if since is not None else None

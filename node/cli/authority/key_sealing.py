@@ -17,7 +17,7 @@ from comity.node.cli.terminal.words import counted
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.steps.storage.files.in_place import Changed
+    from comity.steps.storage.files.sealing_in_place import Changed
 
 app = new_app()
 
@@ -34,12 +34,12 @@ def seal(
     the credentials come from the environment. The exit status is 1 if a file could not be sealed.
     """
     from comity.node.home.sealing_secrets import sealing_secret
-    from comity.steps.storage.files import in_place
+    from comity.steps.storage.files import sealing_in_place
 
     hand = hand_of(home, None)
     hand.require_made()
     with work("sealing", as_json=as_json) as shown:
-        done = in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home)).seal(
+        done = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home)).seal(
             place, shown.told
         )
     said = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
@@ -66,8 +66,8 @@ def unseal(
     """
     from comity.node.home.sealing_secrets import all_secrets
     from comity.node.maintenance.backup import sealing_secrets_in
-    from comity.protocol.sealing import secret_id
-    from comity.steps.storage.files import in_place
+    from comity.protocol.exchange.sealing import secret_id
+    from comity.steps.storage.files import sealing_in_place
 
     if backup is None:
         hand_of(home, None).require_made()
@@ -79,7 +79,7 @@ def unseal(
             f"{backup or 'the node directory'} has no secret for sealed files: name a newer --backup"
         )
     with work("unsealing", as_json=as_json) as shown:
-        done = in_place.unseal(folder, {secret_id(each): each for each in found}, shown.told)
+        done = sealing_in_place.unseal(folder, {secret_id(each): each for each in found}, shown.told)
     _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from comity.attestation.authority.authoring import Author
     from comity.node.client.answers import IntentDetails
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 app = new_app()
 

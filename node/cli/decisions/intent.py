@@ -34,7 +34,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import show, show_lines, warn
 from comity.node.cli.terminal.words import minute
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.asking import StepWords

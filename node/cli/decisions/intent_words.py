@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import own_name, say_facts, short, slot_of, term, when
 from comity.node.messages.escaping import named
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import column_as_written
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import column_as_written
 
 if TYPE_CHECKING:
     from comity.node.client import ExplainAnswer, PermittedOutput
@@ -236,7 +236,7 @@ def _say_code(out: Console, body: Any) -> None:
 
 def _say_statement(out: Console, intent: IntentDetails) -> None:
     """Print the SQL of an agent, if it has the digest of the intent's code."""
-    from comity.protocol.extracts import ORCHESTRATOR, Statement, source_of
+    from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement, source_of
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return

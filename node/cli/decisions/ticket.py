@@ -22,7 +22,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 app = new_app()
 

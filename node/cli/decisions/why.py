@@ -41,8 +41,8 @@ from comity.node.client.problems import first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_sentence
+from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.value_obligations import columns_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary

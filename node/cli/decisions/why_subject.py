@@ -11,11 +11,11 @@ from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import Here
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import counted, short, slot_of, when
-from comity.node.client.subject_client import indexed_versions
 from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
-from comity.node.client.subject_index import subject_text
 from comity.node.home.subject_indexes import search
 from comity.node.messages.escaping import named
+from comity.node.subjects.subject_client import indexed_versions
+from comity.node.subjects.subject_index import subject_text
 from comity.protocol.errors import ConfigError
 
 INPUTS_SHOWN_MAX: Final = 10

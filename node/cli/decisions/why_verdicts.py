@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 from comity.node.cli.decisions.intent_words import MODES, because, cannot_begin, declared_for
 from comity.node.cli.terminal.words import slot_of, term
 from comity.node.messages.escaping import named
-from comity.protocol.spelling import column_as_written
-from comity.protocol.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
+from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
+from comity.protocol.writing.spelling import column_as_written
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails, PermittedPart, Term, VoteCause

@@ -102,7 +102,7 @@ def new(
     coalition sign` and passes it on. The members can also sign copies at the same time; `comity coalition merge`
     combines them. When all have signed, everyone joins with the file.
     """
-    from comity.node.cli.membership.consequences import newly_shared
+    from comity.node.cli.membership.epoch_effects import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import draft_genesis, sign_draft

@@ -47,7 +47,7 @@ def _draft(
         draft: gets the coalition file of the home, the organization's author, and the time.
         signs: whether this organization still has to sign what `draft` returns.
     """
-    from comity.node.cli.membership.consequences import consequences
+    from comity.node.cli.membership.epoch_effects import consequences
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import sign_draft
@@ -98,9 +98,9 @@ def admit(
 
     A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
     """
-    from comity.node.cli.membership.consequences import ALL_RECORDS
+    from comity.node.cli.membership.epoch_effects import ALL_RECORDS
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
-    from comity.node.coalition.successors import draft_successor
+    from comity.node.coalition.next_epoch_drafts import draft_successor
 
     require_free(out, force=force)
     hand = at.hand()
@@ -160,7 +160,7 @@ def upgrade(
     from comity.attestation.bundles.engine import engine_id
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.governance_names import require_members
-    from comity.node.coalition.successors import Changes, draft_successor
+    from comity.node.coalition.next_epoch_drafts import Changes, draft_successor
 
     require_free(out, force=force)
     hand = at.hand()
@@ -213,7 +213,7 @@ def rekey(
     `comity key renew` signs them again.
     """
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.successors import draft_keys, read_keys
+    from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
     from comity.node.home.devices import Device
     from comity.node.home.remembered_devices import recalled, remember, remembered
 
@@ -333,7 +333,7 @@ def _leave_at_once(at: Here) -> None:
 
 def _leave(at: Signer, member: str, out: Path, *, force: bool) -> None:
     from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.successors import draft_successor
+    from comity.node.coalition.next_epoch_drafts import draft_successor
 
     require_free(out, force=force)
     hand = at.hand()

@@ -21,7 +21,7 @@ from comity.node.cli.membership.coalition_words import (
     say_standing,
     say_warnings,
 )
-from comity.node.cli.membership.consequences import consequences
+from comity.node.cli.membership.epoch_effects import consequences
 from comity.node.cli.membership.invitation_steps import expected_digits, key_line
 from comity.node.cli.terminal.errors import NEGATIVE, naming, require_yes
 from comity.node.cli.terminal.invocation import running
@@ -43,9 +43,9 @@ from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.kept_proposals import proposal_file
 from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand, is_prefix, now
+from comity.protocol.bodies.governance import NodeCertificate, PublicKey
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
-from comity.protocol.governance import NodeCertificate, PublicKey
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
 
 FILE_WAIT_S: Final = 30.0
 """The node writes the file of a proposal in a task of its own, a moment after the proposal has arrived."""

@@ -12,7 +12,7 @@ from comity.protocol.limits import LEASE_S
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 ENGINE_DIGITS: Final = 16
 RULE_WARNINGS_MAX: Final = 3
@@ -337,7 +337,7 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
     from comity.attestation.bundles.engine import ENGINES
     from comity.node.coalition.founding import epoch_of
     from comity.node.signing.hand import now
-    from comity.protocol.editions import BOUNDS, engine_for
+    from comity.protocol.deciding.editions import BOUNDS, engine_for
 
     if epoch is None or epoch.header.number == 0:
         return

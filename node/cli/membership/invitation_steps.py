@@ -29,8 +29,8 @@ from comity.node.maintenance.new_coalition import AUTOMATION
 from comity.node.messages.escaping import word
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import Hand
+from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.governance import Member, PublicKey, Taxonomy
 
 
 def tell(at: Signer, *lines: str) -> None:

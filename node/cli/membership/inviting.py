@@ -22,7 +22,7 @@ from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.guests import guest_key
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_proposals import DAYS, hand_in, require_open
-from comity.node.cli.membership.consequences import consequences
+from comity.node.cli.membership.epoch_effects import consequences
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import Signer
 from comity.node.cli.terminal.output import print_json, warn
@@ -35,26 +35,26 @@ from comity.node.clock import DAY_S
 from comity.node.coalition import founding as drafts
 from comity.node.coalition.cards import Card, read_card, require_distinct
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
+from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
 from comity.node.coalition.governance_names import epoch_warnings
 from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
 from comity.node.coalition.invitation_forms import Folder, Founders, Introduction, Invitation, Offer, Request
 from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.signed_successors import keep_to_successor
-from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.table_terms import table_doubts, terms_in_words
-from comity.node.coalition.tolerance import absence_tolerated
 from comity.node.coalition.verifying import verified
 from comity.node.home.address import is_local
 from comity.node.signing.hand import Hand, decoded, now
-from comity.protocol.envelope import Signature, SignedRecord
+from comity.protocol.bodies.governance import Member, Taxonomy
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member, Taxonomy
-from comity.protocol.identifiers import Code as Word
-from comity.protocol.identifiers import MemberId, ShortText, has_form
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.envelope import Signature, SignedRecord
+from comity.protocol.writing.identifiers import Code as Word
+from comity.protocol.writing.identifiers import MemberId, ShortText, has_form
+from comity.protocol.writing.spelling import whole_pattern
 
 LOOK_EVERY_S: Final = 0.1
 """Seconds between two looks at the node's note of the invitation."""

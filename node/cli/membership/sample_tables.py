@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import ClassName, Code, has_form
+from comity.protocol.writing.identifiers import ClassName, Code, has_form
 
 if TYPE_CHECKING:
     from comity.steps.pooling.proposed_terms import ProposedTable
@@ -80,7 +80,7 @@ def _proposed(name: str, path: Path, person: str) -> ProposedTable:
 
 
 def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
-    from comity.protocol.toml_values import quote
+    from comity.protocol.writing.toml_values import quote
 
     settings = {"name": name, "person": table.person, "approval": approval}
     lines = [

@@ -17,8 +17,8 @@ import typer
 from comity.node.cli.terminal.errors import fail
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import Refused
-from comity.node.client.process_lock import has_process, listening_process
 from comity.node.home.home import Home
+from comity.node.host.process_lock import has_process, listening_process
 from comity.protocol.errors import ConfigError
 
 LOOK_EVERY_S: Final = 0.05

@@ -25,7 +25,7 @@ from comity.node.cli.terminal.output import Console, show
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 if TYPE_CHECKING:
     from comity.node.home.devices import Device

@@ -274,7 +274,7 @@ def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
 
 def _take(home: Home, addresses: list[str], listen: str | None) -> None:
     """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
-    from comity.node.client.process_lock import hold_process_lock
+    from comity.node.host.process_lock import hold_process_lock
 
     if not home.config.exists():
         return

@@ -27,7 +27,7 @@ from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import short, when
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.writing.spelling import assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.maintenance.restores import AfterRestore
@@ -133,7 +133,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     from comity.node.home.restores import confirming
     from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
-    from comity.node.maintenance.renewal import renew
+    from comity.node.maintenance.key_renewal import renew
     from comity.node.maintenance.restores import after_restore, note_restore
     from comity.node.signing.hand import Hand
 

@@ -82,11 +82,11 @@ def prune(
             raise ConfigError(
                 f"--snapshots needs the extras `tables` and `{'iceberg' if catalog else 'delta'}`: install them"
             )
-        from comity.node.cli.operating.old_snapshots import prune_snapshots
+        from comity.node.cli.operating.node_prune_snapshots import prune_snapshots
 
         prune_snapshots(at, snapshots, catalog, asset, yes=yes)
     elif out_of_date is not None:
-        from comity.node.cli.operating.old_files import delete_old_files
+        from comity.node.cli.operating.node_prune_out_of_date import delete_old_files
 
         delete_old_files(at, out_of_date, yes=yes)
     elif older_than is not None:

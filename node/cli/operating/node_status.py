@@ -43,7 +43,7 @@ def status(
 ) -> None:
     """Show the state of the node: which members it reaches, whether a decision is possible, and what is open."""
     from comity.node.client import NodeError
-    from comity.node.core.reach import OUT
+    from comity.node.core.covered_assets import OUT
 
     try:
         with work("waiting", as_json=at.as_json) as shown:

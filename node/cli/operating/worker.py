@@ -13,7 +13,7 @@ from comity.node.cli.terminal.output import show_lines, show_rows, warn
 from comity.node.cli.terminal.words import when
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand

@@ -19,16 +19,16 @@ from comity.node.cli.terminal.words import counted
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
-    from comity.node.audit.past import Past
-    from comity.node.audit.question import Question
+    from comity.node.audit.log_verdict import Verdict
+    from comity.node.audit.past_governance import Past
     from comity.node.audit.report import Writer
+    from comity.node.audit.row_filter import Question
     from comity.node.audit.sources import Sources
-    from comity.node.audit.verdict import Verdict
     from comity.node.client.audit_forms import Checkpointed
     from comity.node.store.history import History
 
@@ -102,8 +102,8 @@ def audit(
     """
     from comity.node.audit import sources
     from comity.node.audit.continuity import earlier_report
-    from comity.node.audit.question import Question
-    from comity.protocol.toml_values import date_of
+    from comity.node.audit.row_filter import Question
+    from comity.protocol.writing.toml_values import date_of
 
     hand, names = at.hand(), names or bool(person)
     member, domains, now = hand.config().member, hand.domains(), sources.begun_at()
@@ -225,7 +225,7 @@ def _require_known(question: Question) -> None:
 
 def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
-    from comity.node.audit.question import is_named
+    from comity.node.audit.row_filter import is_named
 
     policies = [each.body for (kind, _), each in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]

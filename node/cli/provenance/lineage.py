@@ -32,7 +32,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.node.client.version_answers import Lineage, MadeVersion, PartitionList
     from comity.node.signing.hand import Hand
-    from comity.protocol.bundle import Bundle
+    from comity.protocol.exchange.bundle import Bundle
 
 _FETCHES: Final = "the node gathers the records, and fetches what other members hold"
 
@@ -160,9 +160,9 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
 
 def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
-    from comity.node.client.earlier_values import OLDER_ROWS
-    from comity.node.client.engine_types import not_allowed
     from comity.node.messages.pooled import PADDED
+    from comity.protocol.bodies.engine_media_types import not_allowed
+    from comity.protocol.deciding.replaced_values import OLDER_ROWS
 
     state = version.get("governance", {})
     sizes = [
@@ -282,7 +282,7 @@ def export(
     files that your organization wrote, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
     """
     from comity.node.home.owner_files import PUBLIC, write_file
-    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.exchange.bundle import decode_bundle
 
     require_free(out, force=force)
     hand = at.hand()
@@ -394,8 +394,8 @@ def carry(
 
 def _target_of(bundle: Bundle) -> str:
     """Return the target of a bundle, for people."""
-    from comity.protocol.execution import Actuation
-    from comity.protocol.records import decode_body
+    from comity.protocol.bodies.execution import Actuation
+    from comity.protocol.writing.body_decoding import decode_body
 
     targets = (record for record in bundle.records if record.id in bundle.targets)
     target = min(targets, key=lambda record: record.header.kind == "node_certificate")

@@ -22,11 +22,11 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
-from comity.node.client.engine_types import ENGINE_TABLE
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
+from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import salted
+from comity.protocol.exchange.sealing import salted
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
@@ -154,7 +154,7 @@ def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) 
 
 def _salt_beside(file: Path, asset: str) -> bytes:
     """Return the salt in the sidecar of a file. Without it, the file cannot be told from a changed one."""
-    from comity.protocol.sidecar import SIDECAR_BYTES_MAX, salt_in
+    from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, salt_in
 
     sidecar = Path(f"{file}.comity")
     with contextlib.suppress(OSError), sidecar.open("rb") as opened:

@@ -131,7 +131,7 @@ def _roots_in(file: Path, digits: str) -> Roots:
     """The roots with a fingerprint, among those of the epochs of a bundle or a proof."""
     from comity.attestation.bundles.roots import require_fingerprint, roots_at
     from comity.node.home.owner_files import read_file
-    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
 
     data, _ = read_file(file, BUNDLE_BYTES_MAX)
@@ -158,7 +158,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.roots import fingerprint
     from comity.node.cli.provenance.verify_content import Contents
     from comity.node.home.owner_files import read_file
-    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 
     found = fingerprint(pinned).hex()

@@ -7,16 +7,16 @@ from functools import cache
 from typing import Final
 
 from comity.attestation.judgement.claims import Readable, read_version
-from comity.node.client.engine_types import enforced
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.column_classes import WILDCARD, classes_withheld, keys_of
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Permit
-from comity.protocol.governance import Policy
-from comity.protocol.outcome import Obligation
-from comity.protocol.records import decoded
-from comity.protocol.spelling import column_as_written
+from comity.protocol.bodies.engine_media_types import enforced
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.column_classes import WILDCARD, classes_withheld, keys_of
+from comity.protocol.writing.body_decoding import decoded
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import column_as_written
 
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 

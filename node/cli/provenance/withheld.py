@@ -8,8 +8,8 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, minute
-from comity.protocol.identifiers import member_of
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import WithheldRows

@@ -17,12 +17,12 @@ from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import assets_as_written, whole_pattern
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
+    from comity.node.client.audit_mode import Observed
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
-    from comity.node.client.observed import Observed
     from comity.node.signing.hand import Hand
 
 app = new_app("audit-mode", "Audit mode: let assets run as before, and see what policy would change.")
@@ -68,7 +68,7 @@ def end(at: Here, patterns: PatternsArgument) -> None:
 def _change(
     at: Here, patterns: list[str], change: Callable[[Observed, str], Observed], *, begins: bool
 ) -> None:
-    from comity.node.client.observed import read_observed
+    from comity.node.client.audit_mode import read_observed
     from comity.node.home.config import read_config
     from comity.node.home.home import read_noted, write_observed
     from comity.node.home.restores import read_restores
@@ -140,7 +140,7 @@ def _have_signed(hand: Hand) -> str:
 
 
 def _in_words(patterns: list[str]) -> str:
-    from comity.node.client.observed import Observed
+    from comity.node.client.audit_mode import Observed
 
     if not patterns:
         return "No asset is in audit mode: policy is enforced for all assets that it covers."

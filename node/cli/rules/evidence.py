@@ -21,7 +21,7 @@ from comity.node.cli.terminal.words import when
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
-    from comity.protocol.evidence import Hardware, Quoted
+    from comity.protocol.deciding.evidence import Hardware, Quoted
 
 app = new_app("evidence", "Check the evidence of a TPM or a confidential machine.")
 
@@ -55,8 +55,8 @@ def content_of(file: Path) -> bytes:
 
 
 def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
-    from comity.protocol.encoding import decode
-    from comity.protocol.evidence import QUOTED_BYTES_MAX, Quoted
+    from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Quoted
+    from comity.protocol.writing.encoding import decode
 
     quoted = Quoted(report=content_of(file))
     with suppress(DecodeError):
@@ -73,7 +73,7 @@ def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
 def _from_tools(message: bytes, files: list[bytes]) -> Quoted:
     """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
     from comity.attestation.evidence.certificates import certificates_in, read_file
-    from comity.protocol.evidence import Quoted
+    from comity.protocol.deciding.evidence import Quoted
 
     leaves = [one.der for file in files for one in certificates_in(file) if not one.may_issue()]
     parts: dict[str, bytes] = {}
@@ -183,7 +183,7 @@ def check(
 
 def _say(out: Console, result: Json) -> None:
     from comity.attestation.evidence.verifying import platform_caveats
-    from comity.protocol.editions import Edition
+    from comity.protocol.deciding.editions import Edition
 
     out.print(f"Evidence of the kind {result['kind']}, judged at {when(result['at'])}:")
     for line in result["lines"]:

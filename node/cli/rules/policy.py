@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
     from comity.node.coalition.warnings import FileWarning
-    from comity.protocol.governance import Policy
+    from comity.protocol.bodies.governance import Policy
 
 MembersOption = Annotated[
     list[Path] | None,
@@ -145,7 +145,7 @@ def lint_policy(
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.governance_names import misspelt_assets, name_warnings
-    from comity.node.coalition.left_open import in_policy
+    from comity.node.coalition.unclassed_columns import in_policy
     from comity.node.signing.known_names import known_members
 
     names: list[FileWarning]
@@ -222,7 +222,7 @@ def _counting(obliged: Obliged) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
     from comity.node.messages.sentences import cause_sentence, with_counting
     from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
-    from comity.protocol.outcome import Obligation
+    from comity.protocol.bodies.outcome import Obligation
 
     obligation = obliged.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:
@@ -238,7 +238,7 @@ def _compared_with_dbt(
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.governance_dbt import compare_with_dbt, read_dbt_project
-    from comity.node.coalition.left_open import in_dbt
+    from comity.node.coalition.unclassed_columns import in_dbt
 
     hand = at.hand()
     member = hand.config().member if hand.home.config.exists() else None
@@ -389,14 +389,14 @@ def _draft(
     *,
     force: bool,
 ) -> None:
-    from comity.node.cli.membership.consequences import newly_shared
+    from comity.node.cli.membership.epoch_effects import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.next_epoch_drafts import draft_successor
     from comity.node.coalition.signed_successors import note_drafted
-    from comity.node.coalition.successors import draft_successor
     from comity.node.coalition.view import changes_of, standing_of, taxonomy_of
     from comity.node.signing.hand import now
     from comity.node.signing.known_names import known_members

@@ -15,7 +15,7 @@ import msgspec
 
 from comity.node.cli.membership.coalition_proposals import DAYS, hand_in
 from comity.node.cli.membership.coalition_words import say_changes, say_warnings
-from comity.node.cli.membership.consequences import newly_shared
+from comity.node.cli.membership.epoch_effects import newly_shared
 from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
@@ -39,18 +39,18 @@ from comity.node.coalition.governance_files import (
 )
 from comity.node.coalition.governance_names import misspelt_assets, name_warnings
 from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_mistakes import Foreseen, check_lines, require_known_classes
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.signed_successors import note_drafted
-from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.view import changes_of, policies_of, taxonomy_of
 from comity.node.maintenance.joining import join_coalition
 from comity.node.signing.hand import Hand, now
 from comity.node.signing.known_names import known_members
+from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import AssetRule, Policy
-from comity.protocol.spelling import column_as_written
+from comity.protocol.writing.spelling import column_as_written
 
 FORESEEN_MAX: Final = 20
 """Assets of one entry whose next permit is foreseen."""

@@ -13,7 +13,7 @@ from comity.node.messages.escaping import json_line
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 app = new_app("record", "Submit and show signed records.")
 

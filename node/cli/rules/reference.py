@@ -13,7 +13,7 @@ from comity.node.cli.terminal.words import counted, short
 from comity.protocol.errors import ConfigError
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
-"""As in `protocol/evidence.py`, which `comity --help` does not import."""
+"""As in `protocol/deciding/evidence.py`, which `comity --help` does not import."""
 
 app = new_app("reference", "Publish reference values: the code, packages and machines that you trust.")
 

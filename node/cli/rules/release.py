@@ -18,8 +18,8 @@ from comity.node.cli.terminal.output import Console, show, show_lines, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from comity.node.client.governance_answers import ReleaseEntry
     from comity.node.client.governance_forms import ReleaseAnswer
     from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.writing.envelope import SignedRecord
 
 app = new_app("release", "Agree to share an asset: partners then get copies of it.")
 

@@ -39,7 +39,7 @@ def show_result(
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.client.look_forms import LOOKED
     from comity.node.signing.hand import now
-    from comity.protocol.execution import Observation
+    from comity.protocol.bodies.execution import Observation
 
     if (key is None) != (not credential):
         raise ConfigError("--key and --credential go together: give both to see the rows")

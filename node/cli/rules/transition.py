@@ -22,7 +22,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import warn
 from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.spelling import whole_pattern
 
 app = new_app("transition", "Waive an owner's consent right over data, or allow a lower trust tier.")
 

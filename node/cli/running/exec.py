@@ -32,7 +32,7 @@ app = new_app()
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import ExecReport
-    from comity.protocol.toml_document import TomlDocument
+    from comity.protocol.writing.toml_document import TomlDocument
 
 INTENT_BYTES_MAX: Final = 262_144
 """An intent file: some hundred lines."""

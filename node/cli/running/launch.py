@@ -26,7 +26,7 @@ from comity.node.cli.terminal.output import Console, show, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.client.dagster_webserver import RunState, Webserver
+    from comity.node.launching.dagster_webserver import RunState, Webserver
 
 app = new_app()
 
@@ -132,7 +132,7 @@ def launch(  # options of a command
     With --wait the status is 1 if the run did not succeed. It is 75 if the run has not ended in time, for instance
     because it is held.
     """
-    from comity.node.client.dagster_webserver import Launch, Webserver, ticket_tags
+    from comity.node.launching.dagster_webserver import Launch, Webserver, ticket_tags
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
     from comity.node.signing.counterparts import credentials_for_run, holder_under
     from comity.node.signing.hand import credential_body

@@ -328,7 +328,7 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
 def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.hand import now
-    from comity.protocol.execution import Observation
+    from comity.protocol.bodies.execution import Observation
     from comity.protocol.pooling.records import LET_GO, QUESTION_S_MAX
 
     if key is None or not credential:

@@ -177,7 +177,7 @@ def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Pat
 
 def _fingerprint(bundle: bytes) -> str:
     from comity.attestation.bundles.roots import fingerprint, roots_at
-    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.exchange.bundle import decode_bundle
 
     return fingerprint(roots_at(decode_bundle(bundle).epochs, -1)).hex()
 

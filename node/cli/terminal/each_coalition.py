@@ -11,7 +11,7 @@ from comity.node.cli.terminal.output import Console
 from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import label, present
 from comity.node.coalition.memberships import belongings, problems
-from comity.node.core.reach import OUT
+from comity.node.core.covered_assets import OUT
 from comity.node.home.home import Home
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 

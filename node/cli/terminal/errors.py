@@ -116,7 +116,7 @@ def status_of(exc: ComityError) -> int:
     """Return the exit status for an error."""
     from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
     from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
-    from comity.node.client.dagster_webserver import OrchestratorUnreachableError
+    from comity.node.launching.dagster_webserver import OrchestratorUnreachableError
 
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError | DeviceError):
         return UNREACHABLE

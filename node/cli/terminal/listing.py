@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.cli.terminal.options import Lister
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import whole_pattern
+from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.node_client import ListName

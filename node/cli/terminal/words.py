@@ -29,7 +29,7 @@ def short(record_id: str) -> str:
 
 def when(seconds: int) -> str:
     """Return a time for people, in UTC."""
-    from comity.protocol.toml_values import date_of
+    from comity.protocol.writing.toml_values import date_of
 
     return date_of(seconds) if seconds else "-"
 

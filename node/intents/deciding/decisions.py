@@ -27,8 +27,8 @@ own store, and no transaction covers two. The node can stop:
 - between two narrower permits. Nothing has begun, and `require_permitted` writes the other permit before a start.
 - between two withdrawals. People are asked to approve in vain, until the next call of `answer`.
 
-At its start, the node withdraws the intents that these cases leave undecided (`comity.node.maintenance.twins`). That
-module also repairs a crash during the work.
+At its start, the node withdraws the intents that these cases leave undecided
+(`comity.node.maintenance.coalition_store_repair`). That module also repairs a crash during the work.
 
 Spec: docs/spec/crossing.md sections 3 and 4.
 """
@@ -42,23 +42,23 @@ from typing import TypeAlias
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.machines.requester_events import Narrowed
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by, together
+from comity.node.core.crossings import crossed_by, together
 from comity.node.facts import answers
 from comity.node.facts.assets import asset_id
+from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.salting import Permitted, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
-from comity.node.facts.unnamed_runs import is_apart
-from comity.node.intents.deciding import filing, meet
-from comity.node.intents.deciding.meet import (
+from comity.node.intents.deciding import filing, joint_decision
+from comity.node.intents.deciding.joint_decision import (
     Place,
 )
 from comity.node.intents.deciding.second_intents import continued, note_second
-from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
 from comity.node.intents.drafting.drafts import (
     case_of,
 )
@@ -70,9 +70,9 @@ from comity.node.intents.drafting.shares import (
     is_under_observation,
     shares_in_one_way,
 )
-from comity.protocol.execution import Intent
-from comity.protocol.outcome import Obligation
-from comity.protocol.ways import way_in
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.ways import way_in
 
 Linked: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
@@ -161,7 +161,7 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     pursuits = [(each, answers.pursuit_of(each, own)) for each, own in together(core, intent)]
     with_assets = by_asset or len(pursuits) > 1
     decided = [
-        meet.Decided(each, pursuit, answers.answer(each, pursuit.intent.id, by_asset=with_assets))
+        joint_decision.Decided(each, pursuit, answers.answer(each, pursuit.intent.id, by_asset=with_assets))
         for each, pursuit in pursuits
     ]
     # One answer is its own meet.
@@ -170,7 +170,7 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     return _with_sealed(met, decided) if met.outcome in answers.PERMITTED else met
 
 
-def _with_sealed(met: StepAnswer, decided: Sequence[meet.Decided]) -> StepAnswer:
+def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.Decided]) -> StepAnswer:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
     outputs, inputs, step = set[str](), set[str](), list[Permitted]()
     for decision in decided:
@@ -185,20 +185,20 @@ def _with_sealed(met: StepAnswer, decided: Sequence[meet.Decided]) -> StepAnswer
     )
 
 
-def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnswer:
+def _carried_out(decided: Sequence[joint_decision.Decided], *, by_asset: bool) -> StepAnswer:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
-    met = meet.answer_of(decided, by_asset=by_asset)
+    met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
         withdraw_undecided([(each.core, each.pursuit.intent.id) for each in decided])
     if met.outcome not in answers.PERMITTED:
         return met
-    for decision, claims in meet.narrower_claims(decided, met.outputs):
+    for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
         decision.core.request(Narrowed(decision.pursuit.intent.id, claims))
     permits = [each.pursuit.permit for each in decided if each.pursuit.permit is not None]
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
-def _inputs_verified(decided: Sequence[meet.Decided]) -> list[str]:
+def _inputs_verified(decided: Sequence[joint_decision.Decided]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, made = set[str](), set[str](), set[str]()
     for decision in decided:
@@ -232,7 +232,7 @@ def require_permitted(linked: Linked, place: Place) -> None:
     Raises:
         Refused: `not_permitted`, `not_found`.
     """
-    if len(linked) > 1 and place not in meet.places_of(answer(*linked[0]).outputs):
+    if len(linked) > 1 and place not in joint_decision.places_of(answer(*linked[0]).outputs):
         raise Refused("not_permitted", f"not every coalition that decides on {place[0]} has permitted it")
 
 

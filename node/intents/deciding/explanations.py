@@ -16,7 +16,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.explain import Explanation, both, explain, supposing
-from comity.attestation.judgement.following import given, packed
+from comity.attestation.judgement.inherited_classes import given, packed
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
@@ -46,23 +46,23 @@ from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.code import needs_told
 from comity.node.facts.evidence import foreseen
 from comity.node.facts.undeclared_columns import with_ended
-from comity.node.intents.deciding.meet import distinct, met_outputs
-from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.deciding.joint_decision import distinct, met_outputs
 from comity.node.intents.drafting.column_notes import with_notes
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
+from comity.node.intents.drafting.execution_modes import Chosen, draft_least_harmful, outcome_of
 from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import shares
-from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import cause_form, need_form
-from comity.protocol import extracts
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Claim, Content, ItemClass, Metering
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Actuation, Claim, Content, ItemClass, Metering
+from comity.protocol.bodies.outcome import Mode, Obligation, union
+from comity.protocol.deciding import extracts
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.vouchers import VOUCHER
 from comity.protocol.limits import TERMS_MAX
-from comity.protocol.outcome import Mode, Obligation, union
-from comity.protocol.vouchers import VOUCHER
+from comity.protocol.writing.identifiers import sha256
 
 ORCHESTRATOR: Final = "explain"
 """The orchestrator that an intent names if it is only explained. Policy does not see it."""

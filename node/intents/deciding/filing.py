@@ -11,7 +11,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.held_vouchers import standing_vouchers
-from comity.attestation.machines.pursuit import ENDED, UNDECIDED
+from comity.attestation.machines.pending_intent import ENDED, UNDECIDED
 from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.clearance.clearing import needs_new_decision
 from comity.node.clearance.request import HeldPermit
@@ -27,13 +27,13 @@ from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, assets_made, case_of, run_of
-from comity.node.intents.drafting.ways import Chosen
+from comity.node.intents.drafting.execution_modes import Chosen
 from comity.node.store.rows import IntentRow, RunRow
-from comity.protocol.execution import Intent, Permit, Start
-from comity.protocol.extracts import ORCHESTRATOR
-from comity.protocol.governance import Revocation
-from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.bodies.execution import Intent, Permit, Start
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.deciding.extracts import ORCHESTRATOR
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 ASKED_TOGETHER_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""

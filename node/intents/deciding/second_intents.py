@@ -15,12 +15,12 @@ from comity.node.client.column_forms import ColumnCopy
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by, together
+from comity.node.core.crossings import crossed_by, together
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.answers import pursuit_of
 from comity.node.facts.assets import asset_id
 from comity.node.intents.deciding.filing import may_begin, resumable
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Share
 from comity.node.intents.drafting.shares import Part, drafted
 

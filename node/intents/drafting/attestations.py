@@ -13,13 +13,13 @@ from comity.node.client.evidence_forms import ContextForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.evidence import is_challenged, measurement_in
-from comity.node.messages.misfits import misfit
-from comity.protocol.envelope import SignedRecord
+from comity.node.messages.validation_errors import misfit
+from comity.protocol.bodies.execution import Attestation
+from comity.protocol.deciding.evidence import binding_of
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.evidence import binding_of
-from comity.protocol.execution import Attestation
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 
 
 def attestation(

@@ -9,19 +9,19 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.following import EVERY, given, labels_of, listing, naming, unpacked
+from comity.attestation.judgement.inherited_classes import EVERY, given, labels_of, listing, naming, unpacked
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.column_forms import REPLACED, ColumnCopy
 from comity.node.client.forms import ColumnNoteForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.undeclared_columns import with_undeclared
-from comity.protocol.column_classes import PLAIN, WILDCARD, column_key, keys_of
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, ColumnNote, ItemClass
-from comity.protocol.spelling import column_as_written, column_spelled
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.protocol.bodies.execution import Actuation, ColumnNote, ItemClass
+from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, column_key, keys_of
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.spelling import column_as_written, column_spelled
 
 SOURCES_IN_DOUBT_MAX: Final = 256
 """Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds

@@ -18,32 +18,28 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.judgement.case import Case
-from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.records_for_ask import gather
 from comity.attestation.machines.stricter_policies import columns_listed
 from comity.attestation.machines.voter import build_case
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.core.heads import generations_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
-from comity.node.facts.bounds import require_bounds
+from comity.node.facts.automation_credentials import realm_under
 from comity.node.facts.evidence import sources_named
-from comity.node.facts.unnamed_runs import realm_under
+from comity.node.facts.record_limits import require_bounds
 from comity.node.facts.versions import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
-from comity.node.intents.drafting.authorities import Defaults, credential_of, ticket_of
 from comity.node.intents.drafting.column_notes import copies_counted, with_notes
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of, ticket_of
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
 from comity.node.messages.escaping import word
-from comity.node.messages.misfits import misfit
-from comity.protocol.contradictions import Slot
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.execution import (
+from comity.node.messages.validation_errors import misfit
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import (
     Actuation,
     CodeReference,
     Crossing,
@@ -53,10 +49,14 @@ from comity.protocol.execution import (
     Partition,
     RunReference,
 )
-from comity.protocol.identifiers import PRODUCTION, sha256
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.ways import Way, realm_of
+from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.spelling import column_spelled
-from comity.protocol.ways import Way, realm_of
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.spelling import column_spelled
 
 ATTEMPTS_MAX: Final = 100
 """Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt

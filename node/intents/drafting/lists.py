@@ -14,23 +14,23 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.facts.assets import asset_id
-from comity.node.facts.bounds import upgrade_hint
 from comity.node.facts.lists import applied_to, lists_named, require_lists, unrecorded
-from comity.node.intents.drafting.authorities import realm_foreseen
-from comity.node.intents.drafting.deciders import newest_version
+from comity.node.facts.record_limits import upgrade_hint
+from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
+from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.drafts import assets_made
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import decode, encode
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.extracts import source_of
-from comity.protocol.governance import Policy
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.value_obligations import LISTS, PERIOD
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.outcome import Obligation
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.value_obligations import LISTS, PERIOD
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.encoding import decode, encode
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:

@@ -9,9 +9,9 @@ import msgspec
 
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
-from comity.protocol.editions import Edition
-from comity.protocol.governance import Credential
-from comity.protocol.identifiers import Code
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.identifiers import Code
 
 
 def purpose_of(core: CoalitionCore, named: str) -> str:

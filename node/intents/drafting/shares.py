@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
-from comity.node.intents.drafting.border import shares_of
-from comity.node.intents.drafting.deciders import divided, newest_version
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.crossings import shares_of
+from comity.node.intents.drafting.deciding_coalitions import divided, newest_version
 from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
-from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, way_for_all
-from comity.protocol.identifiers import sha256
-from comity.protocol.ways import realm_of
+from comity.node.intents.drafting.execution_modes import Chosen, draft_least_harmful, way_for_all
+from comity.protocol.deciding.ways import realm_of
+from comity.protocol.writing.identifiers import sha256
 
 
 @dataclass(frozen=True, slots=True)

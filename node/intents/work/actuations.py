@@ -2,7 +2,7 @@
 
 The bridge hashes, and the node checks the permit. All coalitions check a request before the first one writes. The first
 is one with partners if there is any, and the bridge gets its ids and its sidecars. If the node stops between two
-stores, `comity.node.maintenance.twins` writes the missing records at its next start.
+stores, `comity.node.maintenance.coalition_store_repair` writes the missing records at its next start.
 
 Spec: docs/spec/crossing.md section 4.
 """
@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import PermittedItem, permitted_classes, permitted_items
-from comity.attestation.judgement.following import labels_of
+from comity.attestation.judgement.inherited_classes import labels_of
 from comity.attestation.judgement.lineage import state_after
 from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import HeldPermit, Request
@@ -29,7 +29,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
     promoted_partitions,
@@ -41,21 +41,21 @@ from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_output
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
-from comity.node.messages.misfits import misfit
 from comity.node.messages.terms import cause_of
+from comity.node.messages.validation_errors import misfit
 from comity.node.store.rows import Withheld
-from comity.protocol.column_classes import column_key
-from comity.protocol.editions import Edition, excess
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.deciding.editions import Edition, excess
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.ways import way_in
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
-from comity.protocol.extracts import source_of
-from comity.protocol.sealing import SECRET_ID_BYTES, salt_of
-from comity.protocol.sealing import salted as salted_digest
-from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
-from comity.protocol.ways import way_in
+from comity.protocol.exchange.sealing import SECRET_ID_BYTES, salt_of
+from comity.protocol.exchange.sealing import salted as salted_digest
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 CHECKS_MAX: Final = 64
 """Reasons that one verification names, as its form has it."""

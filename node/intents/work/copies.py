@@ -13,8 +13,8 @@ from typing import Literal
 import msgspec
 
 from comity.attestation.judgement.claims import permitted_items
-from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.deletions import EXCHANGE
+from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
     has_results,
@@ -36,23 +36,23 @@ from comity.node.client.governance_forms import (
 )
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import CoalitionCore
-from comity.node.core.reach import OUT
+from comity.node.core.covered_assets import OUT
 from comity.node.facts.assets import ADOPTION, named_here
 from comity.node.facts.results import approvals_of, lacking_for, merged, own_slots, sharing
 from comity.node.facts.versions import held_version
 from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
-from comity.node.intents.work.old_versions import old_version
+from comity.node.intents.work.out_of_date_versions import old_version
 from comity.node.intents.work.reported_refusals import forget_copies, note_held_back
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.terms import governance_form
 from comity.node.store.head_names import filed_as
-from comity.protocol.execution import Actuation, Intent, Permit
-from comity.protocol.extracts import source_of
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
-from comity.protocol.verified import VerifiedRecord, is_a
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 
 def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:

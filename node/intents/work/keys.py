@@ -19,7 +19,7 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.gathering import authorities, within
+from comity.attestation.machines.records_for_ask import authorities, within
 from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
 from comity.node.clearance.copies import reason_of
 from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of
@@ -30,7 +30,7 @@ from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
-from comity.node.facts.bounds import upgrade_hint
+from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.results import Made
 from comity.node.facts.sealing import (
     inputs_permitted,
@@ -45,12 +45,11 @@ from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import starts
 from comity.node.intents.work.reported_refusals import note_held_back
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.execution import Ask, Intent, Permit, ShareRelease
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Ask, Intent, Permit, ShareRelease
-from comity.protocol.frames import AskKeysFrame, KeysFrame, ProblemFrame
-from comity.protocol.limits import KEYS_MAX
-from comity.protocol.sealing import (
+from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame
+from comity.protocol.exchange.sealing import (
     SECRET_ID_BYTES,
     Heading,
     keys_subject,
@@ -58,7 +57,8 @@ from comity.protocol.sealing import (
     salt_of,
     secret_id,
 )
-from comity.protocol.verified import VerifiedRecord, only
+from comity.protocol.limits import KEYS_MAX
+from comity.protocol.writing.verified import VerifiedRecord, only
 
 _REQUEST_BYTES: Final = 64 * KEYS_MAX
 """Room in a frame for the ids of the versions, and the signatures."""

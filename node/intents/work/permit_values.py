@@ -15,20 +15,27 @@ from comity.node.client.forms import StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.client.value_forms import ListedValues, PermitValues, key_id
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import governance_in
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.lists import list_read, require_periods_known
-from comity.node.intents.work.earlier import StepValues, realm_of_keys
+from comity.node.intents.work.masked_inputs import StepValues, realm_of_keys
 from comity.node.messages.escaping import word
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.deciding.value_obligations import (
+    LISTS,
+    OWN,
+    PSEUDONYM,
+    SHARED,
+    WITHOUT_LISTED,
+    period_of,
+)
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Intent
-from comity.protocol.extracts import source_of
-from comity.protocol.value_obligations import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED, period_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 

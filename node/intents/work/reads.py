@@ -6,24 +6,24 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Literal
 
-from comity.attestation.machines.aftermath import taken_back
+from comity.attestation.machines.invalidation import taken_back
 from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
 from comity.node.clearance.request import Request
 from comity.node.client.forms import ReadAnswer, ReadForm, TermForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import crossed_by, together
+from comity.node.core.covered_assets import OUT
+from comity.node.core.crossings import crossed_by, together
 from comity.node.core.heads import newest_heads, standing_heads
-from comity.node.core.reach import OUT
 from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.versions import run_behind
 from comity.node.intents.work.sidecars import admit_sidecar, sidecar_for
 from comity.node.messages.escaping import named
+from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.toml_values import date_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import VerifiedRecord
 
 
 def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:

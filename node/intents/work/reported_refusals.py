@@ -16,10 +16,10 @@ from comity.node.facts.answers import is_of_copy
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.messages.sentences import with_columns
 from comity.node.messages.terms import cause_form
-from comity.protocol.execution import Actuation
-from comity.protocol.outcome import Cause, Mode
-from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
 
 WORDS_MAX: Final = 2_000
 """Characters of a sentence, and of a name."""

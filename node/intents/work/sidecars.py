@@ -6,13 +6,13 @@ import base64
 import binascii
 from typing import Final
 
-from comity.attestation.machines.gathering import certificate_records
+from comity.attestation.machines.records_for_ask import certificate_records
 from comity.node.core.core import CoalitionCore
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import decode_record
+from comity.protocol.bodies.execution import Actuation, Intent, Start
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, Start
-from comity.protocol.sidecar import Sidecar, decode_sidecar
+from comity.protocol.exchange.sidecar import Sidecar, decode_sidecar
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import decode_record
 
 ITEMS_REPEATED: Final = 64
 """If an intent has more items, one sidecar in so many has the intent. With the intent in each, the sidecars of a step

@@ -23,7 +23,7 @@ from comity.node.clearance.request import HeldPermit, Request
 from comity.node.client.forms import STARTED_TOGETHER_MAX, StartAnswer, StartForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossed import together
+from comity.node.core.crossings import together
 from comity.node.core.heads import standing
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
@@ -35,11 +35,11 @@ from comity.node.intents.deciding.filing import begun_by_others, may_begin
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.intents.work.copies import require_store_with_copies
 from comity.node.store.head_names import filed_as
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start
-from comity.protocol.verified import AnyRecord, VerifiedRecord, only
-from comity.protocol.ways import APART
+from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.ways import APART
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 
 @dataclass(frozen=True)

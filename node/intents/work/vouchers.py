@@ -12,9 +12,9 @@ from comity.attestation.machines.vouching import decline_of, word_on
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.request import Request
 from comity.node.core.core import CoalitionCore
-from comity.protocol.execution import Actuation
-from comity.protocol.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
-from comity.protocol.vouchers import ToVouch, VoucherStatement
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
+from comity.protocol.exchange.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
 
 
 def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:

@@ -26,7 +26,7 @@ _MODULES: Final[dict[str, tuple[str, ...]]] = {
     "comity.dagster_bridge.ungoverned_tests": ("ungoverned_tests",),
     "comity.node.signing.hand": ("Hand",),
     "comity.node.signing.asking": ("TicketWords", "launch_ticket"),
-    "comity.node.client.dagster_webserver": (),
+    "comity.node.launching.dagster_webserver": (),
 }
 """The public names of each module. If none are listed, they are those of its `__all__`."""
 _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
@@ -39,7 +39,14 @@ _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
 """The classes whose methods and properties are public. If none are listed, all without an underscore are."""
 _NOT_CALLED: Final = ("Step", "Hand", "GovernedRunLauncher", "GovernedRunCoordinator")
 """The classes that no program calls: Comity or Dagster makes their objects."""
-_KEYS_IN: Final = ("dagster_bridge", "steps", "node/client")
+_KEYS_IN: Final = (
+    "dagster_bridge",
+    "steps",
+    "node/client",
+    "node/launching",
+    "node/sql_tracing",
+    "node/subjects",
+)
 """The packages with constants that name a metadata key or a tag."""
 
 _SECTION: Final = re.compile(r"^(Args|Attributes|Raises):\n((?:(?: {4}.*)?(?:\n|\Z))*)", re.MULTILINE)

@@ -23,7 +23,7 @@ from comity.node.coalition.governance_forms import (
     TableEntry,
 )
 from comity.node.messages.catalogue import Family, page_for
-from comity.protocol.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
+from comity.protocol.deciding.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
 from manual.markdown import table
 
 _INTRODUCTION: Final = """\

@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.sealing import CONTENT_SALT_BYTES
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     checked_part,
@@ -84,7 +84,7 @@ from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
-    from comity.protocol.execution import Actuation
+    from comity.protocol.bodies.execution import Actuation
 
 SIDECAR_ENDING: Final = ".comity"
 
@@ -353,7 +353,7 @@ class AssetFolder:
         Raises:
             FileError, OSError: the disk refuses.
         """
-        from comity.protocol.sidecar import salt_in, with_salt
+        from comity.protocol.exchange.sidecar import salt_in, with_salt
 
         if (sidecar := _sidecar_at(path)) is not None:
             if salt_in(sidecar) != salt:
@@ -660,7 +660,7 @@ def read_whole(path: Path) -> ReadFile | SealedFile | None:
 
 def salt_beside(path: Path) -> bytes:
     """The salt of a version in clear; empty if it has none. Raises as `read_file`."""
-    from comity.protocol.sidecar import salt_in
+    from comity.protocol.exchange.sidecar import salt_in
 
     if (sidecar := _sidecar_at(path)) is not None:
         return salt_in(sidecar)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO, Final, Self, TypeAlias, TypeVar
 
-from comity.protocol.sealing import salted
+from comity.protocol.exchange.sealing import salted
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
 
 FILE_BYTES_MAX: Final = 4 * 1_073_741_824

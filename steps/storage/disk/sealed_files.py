@@ -11,7 +11,14 @@ from typing import Any, BinaryIO, Final, TypeAlias
 
 from comity.node.client.key_forms import ciphers
 from comity.protocol.errors import DecodeError
-from comity.protocol.sealing import CONTENT_SALT_BYTES, ENDING, HEADING_BYTES_MAX, MAGIC, Heading, heading_in
+from comity.protocol.exchange.sealing import (
+    CONTENT_SALT_BYTES,
+    ENDING,
+    HEADING_BYTES_MAX,
+    MAGIC,
+    Heading,
+    heading_in,
+)
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
     Hashing,

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.sidecar import salt_in
+from comity.protocol.exchange.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
 from comity.steps.storage.disk.large_files import ReadFile, Written, under_salt
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in

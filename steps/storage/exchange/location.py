@@ -20,7 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from comity.protocol.sidecar import salt_in
+from comity.protocol.exchange.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     NEXT_MAX,

@@ -35,8 +35,8 @@ from comity.node.client import (
 )
 from comity.node.client.governance_forms import KeptResults, OldVersion, copy_codes
 from comity.protocol.errors import DecodeError
-from comity.protocol.identifiers import pattern_matches
-from comity.protocol.sidecar import decode_sidecar, salt_in, with_salt
+from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
+from comity.protocol.writing.identifiers import pattern_matches
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     AssetFolder,

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.forms import DatasetForm
-from comity.protocol.sealing import CONTENT_SALT_BYTES, MAGIC, Heading, salted
-from comity.protocol.sidecar import with_salt
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, Heading, salted
+from comity.protocol.exchange.sidecar import with_salt
 from comity.steps.permits.checking import Result, require_within, result_in
-from comity.steps.permits.names import groups_for, replaced_names
+from comity.steps.permits.column_names import groups_for, replaced_names
 from comity.steps.permits.obligations import as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import Declared, require_declared
@@ -241,7 +241,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             raise FileError(f"{path} is not there: a function that returns it has written it")
         try:
             if self.form == "csv":
-                from comity.steps.tables.csv_written import uniform_csv
+                from comity.steps.tables.csv_normalizing import uniform_csv
 
                 whole = replace(whole, data=uniform_csv(whole.data, written))
             if permitted is not None and (withholds(permitted) or (self.narrows and permitted.columns)):

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 from comity.node.client import NodeClient, NotFoundError
 from comity.node.client.governance_forms import OldVersion
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import assets_as_written
+from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large

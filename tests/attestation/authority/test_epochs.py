@@ -21,11 +21,11 @@ from comity.attestation.authority.epochs import (
     succeed,
 )
 from comity.attestation.authority.signing import add_signature, key_id
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, assemble, body_reference, seal_header
+from comity.protocol.bodies.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.limits import MEMBERS_MAX
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, seal_header
 from specimens import SALT, T0, Pen, digest, key, specimens
 
 A, B, C, D = "a.example", "b.example", "c.example", "d.example"

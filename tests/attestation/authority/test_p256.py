@@ -18,11 +18,11 @@ from comity.attestation.bundles.engine import ENGINES
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.founding import certify, draft_genesis, epoch_of, sign_draft, write_epoch
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.verifying import verified
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.governance import PublicKey
 from houses import card_of, draft, hand_of, make_member, sign
 from machine_tools import ROOT, cannot
 from world import FOUR, NORTH, SOUTH, policy_body, taxonomy_body

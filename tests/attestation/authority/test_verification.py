@@ -12,14 +12,14 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.signing import add_signature, sign_record
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, assemble, seal_header
+from comity.protocol.bodies.governance import Credential, Epoch, OwnerPolicy, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Credential, Epoch, OwnerPolicy, PublicKey
-from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import KINDS
 from comity.protocol.limits import INT_MAX
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, assemble, seal_header
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.kinds import KINDS
 from specimens import NORTH, RULES, SALT, SOUTH, T0, YEAR, Pen, certificate, key, specimens
 
 ROOT = Path(__file__).parents[3]
@@ -370,7 +370,7 @@ def test_only_verification_makes_verified_records() -> None:
         "VerifiedRecord[Vote](1)",
         "verified.VerifiedRecord(1)",
         "verified.VerifiedRecord[Any](1)",
-        "from comity.protocol.verified import VerifiedRecord as Record",
+        "from comity.protocol.writing.verified import VerifiedRecord as Record",
     ],
 )
 def test_a_forged_verified_record_would_be_seen(source: str) -> None:

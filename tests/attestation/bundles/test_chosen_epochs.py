@@ -9,8 +9,8 @@ import pytest
 
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.protocol.bundle import decode_bundle
 from comity.protocol.errors import VerificationError
+from comity.protocol.exchange.bundle import decode_bundle
 from next_epochs import EAST, after_a_ballot, after_two_ballots, commits, successor
 from stories import permit_of, roots_of
 from world import BOARD, ENGINES, NORTH, START, YEAR, World, key

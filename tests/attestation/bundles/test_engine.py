@@ -11,7 +11,7 @@ import pytest
 from comity.attestation.bundles import engine as engine_module
 from comity.attestation.bundles.engine import ENGINES, engine_id, results_digest, vectors, vectors_digest
 from comity.attestation.judgement import judge as judgement_module
-from comity.protocol.editions import Edition, engine_for
+from comity.protocol.deciding.editions import Edition, engine_for
 from conformance import build
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"

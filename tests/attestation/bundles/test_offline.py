@@ -16,10 +16,10 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.judge import judge
-from comity.protocol.bundle import Bundle, decode_bundle
-from comity.protocol.envelope import SignedRecord, assemble
 from comity.protocol.errors import ComityError, DecodeError, VerificationError
-from comity.protocol.identifiers import sha256
+from comity.protocol.exchange.bundle import Bundle, decode_bundle
+from comity.protocol.writing.envelope import SignedRecord, assemble
+from comity.protocol.writing.identifiers import sha256
 from stories import Pooled
 from world import ENGINES, INSTITUTE, NORTH, START, Organization, World
 
@@ -159,8 +159,8 @@ def test_vote_that_no_judgement_gives() -> None:
     north = world[NORTH]
     pursuit = world.decide(north.intent("forbidden/a"))
     from comity.attestation.judgement.tally import full_extents
-    from comity.protocol.execution import Claim, Permit
-    from comity.protocol.outcome import Mode, execute
+    from comity.protocol.bodies.execution import Claim, Permit
+    from comity.protocol.bodies.outcome import Mode, execute
 
     full = full_extents(pursuit.intent.body)[0]
     votes = []

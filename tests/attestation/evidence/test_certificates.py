@@ -9,9 +9,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from comity.attestation.evidence.byte_readers import Cursor, dotted, items
 from comity.attestation.evidence.certificates import Pool, certificates_in, named, read_file
 from comity.attestation.evidence.chains import STEPS_MAX, Walk
-from comity.attestation.evidence.reading import Cursor, dotted, items
 from comity.attestation.evidence.signatures import EcKey, RsaKey, signs
 from comity.attestation.evidence.verdict import UnsoundError
 from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence

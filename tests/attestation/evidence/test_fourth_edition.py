@@ -11,12 +11,12 @@ import pytest
 import made_evidence
 from comity.attestation.evidence.certificates import Pool, certificates_in
 from comity.attestation.evidence.chains import Walk
-from comity.attestation.evidence.choosing import needed
+from comity.attestation.evidence.needed_endorsements import needed
 from comity.attestation.evidence.verdict import Given, UnsoundError, firmware_lines, platform_of
 from comity.attestation.evidence.verifying import platform_caveats, verify
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
-from comity.protocol.evidence import Quoted
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.writing.encoding import encode
 from made_evidence import AUTHORITY, LEAF, Party
 from made_tpm import MadeTpm
 

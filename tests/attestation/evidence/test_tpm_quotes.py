@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from comity.attestation.evidence.verdict import Given
 from comity.attestation.evidence.verifying import verify
 from comity.node.core.tpm_wrapping import wrapped
+from comity.protocol.deciding.evidence import PCRS, Quoted
 from comity.protocol.errors import DecodeError
-from comity.protocol.evidence import PCRS, Quoted
 from comity.steps.evidence.devices import device_of
 from comity.steps.evidence.tpm import PASSWORD, Command, connected, first_of
 from made_tpm import ROOT, MadeTpm, Root, key_of, point_of, sha256, sized

@@ -13,14 +13,14 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import refuse
 from comity.attestation.judgement.adverse import Adverse, concerned_ids, weigh_adverse
 from comity.attestation.judgement.reporting_rights import Speakers
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.contradictions import slot_of
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, ScopeEpoch
-from comity.protocol.governance import Revocation
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 from stories import permit_of
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 

@@ -20,13 +20,13 @@ from comity.attestation.judgement.evidence import (
     appraise,
 )
 from comity.attestation.judgement.weighting import CONTINUITY, OBSERVATION_WEIGHT_MAX, TIER_WEIGHTS, combine
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.evidence import binding_of
-from comity.protocol.execution import Attestation
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.identifiers import sha256
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.bodies.execution import Attestation
+from comity.protocol.bodies.governance import ReferenceValues
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.evidence import binding_of
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord
 from world import CONTEXT, FOUR, INSTITUTE, NORTH, SOUTH, START, World, policy_body
 
 OTHER = sha256(b"another")

@@ -14,11 +14,10 @@ from asked import Asked
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import ClassWorking, Fault
 from comity.attestation.judgement.judge import judge
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Item, ItemClass, Observation, ScopeEpoch
-from comity.protocol.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Item, ItemClass, Observation, ScopeEpoch
+from comity.protocol.bodies.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
+from comity.protocol.bodies.outcome import Mode, Obligation
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     ASK_AGE_S_MAX,
@@ -27,8 +26,9 @@ from comity.protocol.limits import (
     OWNERS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.outcome import Mode, Obligation
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord
 from stories import permit_of
 from world import INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 

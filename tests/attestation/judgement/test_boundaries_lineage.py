@@ -25,15 +25,15 @@ from comity.attestation.judgement.lineage import (
     state_after,
     transitions_for,
 )
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Claim, Intent, Item, ItemClass, Permit
-from comity.protocol.governance import Consent, OwnerPolicy
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit
+from comity.protocol.bodies.governance import Consent, OwnerPolicy
+from comity.protocol.bodies.outcome import Extent, Mode, Obligation
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.outcome import Extent, Mode, Obligation
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord
 from stories import permit_of
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 

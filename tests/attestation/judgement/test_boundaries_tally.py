@@ -21,13 +21,13 @@ from comity.attestation.judgement.tally import (
     tally,
     vote_problem,
 )
-from comity.protocol.execution import Ask, Claim, ClassJudgement, Permit, Refusal, ScopeEpoch, Vote
-from comity.protocol.governance import Member
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Ask, Claim, ClassJudgement, Permit, Refusal, ScopeEpoch, Vote
+from comity.protocol.bodies.governance import Member
+from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Obligation, Outcome
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import LEASE_S
-from comity.protocol.outcome import Cause, Extent, Mode, Need, Obligation, Outcome
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord
 from world import BOARD, ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World, key
 
 STATE = GovernanceState(tier=0, realm="production", owners=(NORTH,), purpose="care", weight=500_000)

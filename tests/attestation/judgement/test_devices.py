@@ -27,12 +27,12 @@ from comity.attestation.machines.requester_events import (
     TimePassed,
 )
 from comity.attestation.policy.lint import lint
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Content
-from comity.protocol.governance import Endorsement
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import Content
+from comity.protocol.bodies.governance import Endorsement
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from made_tpm import MadeTpm
 from stories import share
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, key, policy_body

@@ -13,12 +13,12 @@ from comity.attestation.judgement import explain as explaining
 from comity.attestation.judgement.case import Case, Fault, Grants
 from comity.attestation.judgement.explain import Explanation, explain, grant, supposing
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.records_for_ask import gather
 from comity.attestation.machines.voter import build_case
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.outcome import Mode, Need
 from comity.protocol.limits import LIFT_SEARCH_MAX
-from comity.protocol.outcome import Mode, Need
+from comity.protocol.writing.envelope import SignedRecord
 from world import INSTITUTE, NORTH, START, World, policy_body
 
 BASE = """

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.extracts import extract_of
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.outcome import Mode
+from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import extract_of
 from stories import permit_of
 from world import INSTITUTE, NORTH, World, policy_body
 

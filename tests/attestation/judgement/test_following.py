@@ -11,16 +11,16 @@ import pytest
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.records_for_ask import gather
 from comity.attestation.machines.stricter_policies import columns_withheld
 from comity.attestation.machines.voter import build_case
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.column_classes import column_key, names_without
-from comity.protocol.editions import Edition, excess
-from comity.protocol.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Mode, Obligation, indices_of
+from comity.protocol.bodies.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.outcome import Mode, Obligation, indices_of
+from comity.protocol.deciding.column_classes import column_key, names_without
+from comity.protocol.deciding.editions import Edition, excess
+from comity.protocol.writing.identifiers import sha256
 from stories import permit_of, share
 from world import INSTITUTE, NORTH, START, World, policy_body
 

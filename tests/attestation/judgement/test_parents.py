@@ -8,8 +8,8 @@ import pytest
 
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.protocol.execution import ClassJudgement, Item, ItemClass
-from comity.protocol.outcome import Mode
+from comity.protocol.bodies.execution import ClassJudgement, Item, ItemClass
+from comity.protocol.bodies.outcome import Mode
 from stories import Pooled, permit_of, share
 from world import ENGINES, INSTITUTE, NORTH, World
 

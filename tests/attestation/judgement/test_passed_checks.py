@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from asked import Asked
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from stories import permit_of, released, share
 from world import BOARD, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 

@@ -14,14 +14,14 @@ from comity.attestation.judgement.recognition import accepted
 from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.node.messages.terms import cause_form
-from comity.protocol.editions import Edition, excess
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Crossing, Item, ItemClass
-from comity.protocol.frames import RecordsFrame
-from comity.protocol.governance import Revocation
+from comity.protocol.bodies.execution import Crossing, Item, ItemClass
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.deciding.editions import Edition, excess
+from comity.protocol.deciding.vouchers import Destination, RecognisedEpoch, ToVouch, origin_of, stand_in
+from comity.protocol.exchange.frames import RecordsFrame
 from comity.protocol.limits import VOUCHER_S
-from comity.protocol.records import decode_body
-from comity.protocol.vouchers import Destination, RecognisedEpoch, ToVouch, origin_of, stand_in
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from next_epochs import commits, successor
 from regions import CLASSES, VOUCHED_RULE, Border, above, answer_of, recognition_of
 from stories import crossing, permit_of, released, roots_of, share

@@ -23,8 +23,8 @@ from comity.attestation.logs.notes import (
 )
 from comity.attestation.logs.origins import is_in, origin_of, signed_checkpoint
 from comity.attestation.logs.witness import AddCheckpoint, parse_request
+from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
-from comity.protocol.governance import PublicKey
 from comity.protocol.limits import INT_MAX, NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
 from made_logs import COALITION, KEY, MEMBER, ORIGIN, OTHER_KEY, certificate, flipped, ids, signed
 

@@ -10,11 +10,11 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.judgement.case import Fault
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, ScopeEpoch
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, START_MARGIN_S
-from comity.protocol.outcome import Mode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from world import ENGINES, NORTH, SOUTH, START, World
 
 OTHER = sha256(b"another")

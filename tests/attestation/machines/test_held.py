@@ -8,8 +8,8 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.gathering import VOTES_WAIT_S
-from comity.attestation.machines.pursuit import Pursuit, Standing
+from comity.attestation.machines.pending_intent import Pursuit, Standing
+from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester import RETURNS_MAX, Requester
 from comity.attestation.machines.requester_events import (
     AskAgain,
@@ -25,10 +25,10 @@ from comity.attestation.machines.requester_events import (
     Withdrawn,
 )
 from comity.attestation.machines.voter import Voter
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, Observation
+from comity.protocol.bodies.execution import Ask, Observation
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from world import BOARD, NORTH, SOUTH, START, World
 
 PAUSES = (10, 20, 40, 80, 160, 320, 600)

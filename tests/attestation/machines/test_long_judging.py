@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.attestation.machines.gathering import VOTES_WAIT_S
+from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester_events import (
     Declined,
     IntentFiled,

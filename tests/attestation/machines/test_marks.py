@@ -10,11 +10,11 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED
-from comity.attestation.machines import aftermath
-from comity.attestation.machines.aftermath import Soundness, SpokenAgainst, against, take_back
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Item, ItemClass
+from comity.attestation.machines import invalidation
+from comity.attestation.machines.invalidation import Soundness, SpokenAgainst, against, take_back
+from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
+from comity.protocol.writing.envelope import SignedRecord
 from stories import permit_of, released, share
 from world import BOARD, COLUMNS, ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
@@ -290,6 +290,6 @@ def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -
     world, made = consumer()
     north = world[NORTH]
     about = (north.holdings, north.node, north.holdings.get(made), START)
-    world.tell(*aftermath.mark(*about, [(Soundness.WRONG, bytes(32))]))
-    assert aftermath.mark(*about, knows_origins=False) == ()
-    assert [each.header.kind for each in aftermath.mark(*about)] == ["revocation"]
+    world.tell(*invalidation.mark(*about, [(Soundness.WRONG, bytes(32))]))
+    assert invalidation.mark(*about, knows_origins=False) == ()
+    assert [each.header.kind for each in invalidation.mark(*about)] == ["revocation"]

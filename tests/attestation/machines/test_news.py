@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import pursuit as machine
+from comity.attestation.machines import pending_intent as machine
 from comity.attestation.machines import requester
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import ReferenceValues
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from waiting_intents import Waiting
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR
 

@@ -6,10 +6,10 @@ import msgspec
 
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.machines.requester_events import NewsArrived, SendAsk
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import START_MARGIN_S
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from world import NORTH, START, World, key, policy_body, write_exact
 
 WITHOUT_APPROVALS = """

@@ -10,8 +10,8 @@ import pytest
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.machines.stricter_policies import columns_withheld
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.editions import Edition
-from comity.protocol.governance import AssetRule, ColumnClass, Policy
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
+from comity.protocol.deciding.editions import Edition
 from stories import permit_of, released, share
 from world import COLUMNS, INSTITUTE, NORTH, RULES, World, digest_of, policy_body
 

@@ -31,9 +31,7 @@ from comity.attestation.policy.engine import (
 )
 from comity.attestation.policy.guard import on_deep_stack
 from comity.attestation.policy.rules import ACTIONS, compile_rules, schema_text
-from comity.protocol.encoding import encode
-from comity.protocol.errors import LocalProtocolError
-from comity.protocol.outcome import (
+from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
     Mode,
@@ -45,6 +43,8 @@ from comity.protocol.outcome import (
     full_extent,
     meet,
 )
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.writing.encoding import encode
 from policy_worlds import (
     BASE,
     FORBIDS,

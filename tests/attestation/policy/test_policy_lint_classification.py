@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.policy.classification import classification_doubts
-from comity.protocol.governance import AssetRule, ColumnClass, Policy, Purpose
-from comity.protocol.identifiers import pattern_matches
+from comity.attestation.policy.classification_lint import classification_doubts
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Purpose
+from comity.protocol.writing.identifiers import pattern_matches
 from world import NORTH, SOUTH, policy_body
 
 MEMBERS = (NORTH, SOUTH)

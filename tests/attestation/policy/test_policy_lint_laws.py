@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
-from comity.attestation.policy.places import Places, parts
 from comity.attestation.policy.rules import Action, compile_rules, examine
 from comity.attestation.policy.satisfiability import Premises, constant, possible
+from comity.attestation.policy.text_positions import Places, parts
 from comity.attestation.policy.vocabulary import glob, meets
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.writing.identifiers import pattern_matches
 from policy_worlds import BASE, FORBIDS, PERMITS, any_request, numbered
 
 MEMBERS = ("clinic.example", "other.example", "third.example")

@@ -17,8 +17,8 @@ from comity.node.coalition.governance_files import (
     read_policy,
     read_taxonomy,
 )
-from comity.protocol.governance import AssetRule, ColumnClass, Epoch, Policy, Purpose
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Epoch, Policy, Purpose
+from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
 from policy_worlds import BASE
 from world import NORTH, RULES, World, policy_body, taxonomy_body

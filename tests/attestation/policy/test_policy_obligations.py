@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.obligation_lint import looks_like_count, obligations_of
 from comity.node.coalition.founding import require_known_rules
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import AssetRule, AuthorityClass, ColumnClass
 from world import policy_body, taxonomy_body
 
 BASE = """

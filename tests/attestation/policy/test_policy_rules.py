@@ -8,11 +8,11 @@ import re
 import pytest
 
 from comity.attestation.policy.annotations import TERMS_MAX, parse_terms
-from comity.attestation.policy.diagnosis import ATTRIBUTES, ENTITY_TYPES
+from comity.attestation.policy.cedar_errors import ATTRIBUTES, ENTITY_TYPES
 from comity.attestation.policy.rules import REPORTED_MAX, compile_rules, schema_text
+from comity.protocol.bodies.outcome import Mode, Need, Obligation
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN
-from comity.protocol.outcome import Mode, Need, Obligation
 from policy_worlds import BASE
 
 RULES = """

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.policy.releases import Releasable, releasable
-from comity.protocol.governance import Release
-from comity.protocol.governance_state import GovernanceState
+from comity.protocol.bodies.governance import Release
+from comity.protocol.deciding.governance_state import GovernanceState
 from world import INSTITUTE, NORTH, SOUTH, policy_body
 
 

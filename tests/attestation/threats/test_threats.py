@@ -12,11 +12,11 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.judgement.lineage import state_after
 from comity.attestation.judgement.tally import Permitted, RefusedByQuorum, Undecided, permit_problem, tally
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Mode, full_extent, supports
+from comity.protocol.bodies.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
+from comity.protocol.bodies.outcome import Mode, full_extent, supports
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from stories import permit_of, released
 from world import (
     BOARD,
@@ -55,7 +55,7 @@ def needs(pursuit: Any) -> set[str]:
 
 def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
     """What travels with an actuation: its certificate."""
-    from comity.attestation.machines.gathering import certificate_of
+    from comity.attestation.machines.records_for_ask import certificate_of
 
     holdings = world[actuation.header.member].holdings
     return [record.record for record in certificate_of(actuation.id, holdings)]

@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
-from comity.protocol.outcome import Mode
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from stories import permit_of, released, share
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
 
@@ -134,7 +134,7 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
     lapsed = north.certify("n2", not_after=START - 5)
     world.tell(lapsed)
     stale = north.node_author("n2", lapsed)
-    from comity.protocol.execution import Observation
+    from comity.protocol.bodies.execution import Observation
 
     said = stale.write(
         "observation",

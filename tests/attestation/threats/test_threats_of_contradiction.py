@@ -20,14 +20,14 @@ from comity.attestation.judgement.tally import (
     permit_problem,
     tally,
 )
-from comity.attestation.machines.gathering import VOTES_WAIT_S
+from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk, TimePassed, VoteArrived
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
-from comity.protocol.contradictions import proof_of
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Ask, ScopeEpoch
-from comity.protocol.outcome import Mode
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.contradictions import proof_of
+from comity.protocol.bodies.execution import Ask, ScopeEpoch
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from next_epochs import successor
 from stories import permit_of, released, share
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World

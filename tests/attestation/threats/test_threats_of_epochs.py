@@ -13,14 +13,14 @@ from comity.attestation.judgement.lineage import Certificates, read_input
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived, Decline
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.governance import Member
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.governance import Member
 from comity.protocol.limits import ASK_AHEAD_S, LEASE_S, SIGNING_S_MAX
-from comity.protocol.records import decode_body
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.toml_values import date_of
 from next_epochs import successor
 from stories import permit_of, released, share
 from world import BOARD, ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, Organization, World, key
@@ -132,8 +132,8 @@ def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
     import msgspec
 
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.execution import ScopeEpoch
-    from comity.protocol.records import decode_body
+    from comity.protocol.bodies.execution import ScopeEpoch
+    from comity.protocol.writing.body_decoding import decode_body
 
     named = (ScopeEpoch(scope=world.genesis.id, epoch=epoch),)
     return msgspec.structs.replace(decode_body(ask), epochs=named, salt=NO_SALT)

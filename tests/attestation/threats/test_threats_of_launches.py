@@ -12,8 +12,8 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX, Launches
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, World
 
 WHO = "operator/a"

@@ -9,7 +9,12 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.parking import PARKED_BYTES_MAX, PARKED_MAX, SOURCES_MAX, WaitingRecords
+from comity.attestation.authority.waiting_records import (
+    PARKED_BYTES_MAX,
+    PARKED_MAX,
+    SOURCES_MAX,
+    WaitingRecords,
+)
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
@@ -20,14 +25,14 @@ from comity.attestation.judgement.tally import Permitted, tally
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.requester_events import AskAgain, NewsArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
-from comity.protocol.editions import BOUNDS
-from comity.protocol.envelope import SignedRecord, assemble
+from comity.protocol.bodies.execution import Ask, Item, ItemClass, Observation, ScopeEpoch
+from comity.protocol.bodies.governance import ReferenceValues
+from comity.protocol.bodies.outcome import Cause, Mode, Obligation
+from comity.protocol.deciding.editions import BOUNDS
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Ask, Item, ItemClass, Observation, ScopeEpoch
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
-from comity.protocol.outcome import Cause, Mode, Obligation
+from comity.protocol.writing.envelope import SignedRecord, assemble
+from comity.protocol.writing.identifiers import sha256
 from stories import permit_of
 from world import BOARD, COLUMNS, ENGINES, FOUR, NORTH, SOUTH, START, World
 

@@ -13,13 +13,13 @@ from comity.attestation.judgement.tally import vote_problem
 from comity.attestation.machines.requester import NEWS_GAP_S
 from comity.attestation.machines.requester_events import NewsArrived, SendAsk
 from comity.attestation.machines.voter import AskArrived, SendVote
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Vote
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Vote
+from comity.protocol.bodies.governance import ReferenceValues
+from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation
 from comity.protocol.limits import LEASE_S
-from comity.protocol.outcome import Cause, Extent, Mode, Obligation
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from world import BOARD, COLUMNS, INSTITUTE, NORTH, SOUTH, START, World
 
 Lie = Callable[[Vote], Vote]

@@ -14,12 +14,12 @@ from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.machines.voter import adverse_to
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.bundle import Bundle
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.bodies.execution import Item, ItemClass, Observation, Verification
+from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Item, ItemClass, Observation, Verification
-from comity.protocol.governance import Consent, OwnerPolicy
+from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, OWNER_RULES_BYTES_MAX
+from comity.protocol.writing.envelope import SignedRecord
 from stories import permit_of, released, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, policy_body
 

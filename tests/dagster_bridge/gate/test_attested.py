@@ -24,8 +24,8 @@ from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.facts import evidence
-from comity.protocol.editions import Edition
-from comity.protocol.records import decode_body
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.body_decoding import decode_body
 from comity.steps.course import asking
 from comity.steps.node_access import attesting_client
 from comity.steps.node_access.patient_client import PatientClient

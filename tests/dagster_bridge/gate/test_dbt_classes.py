@@ -10,7 +10,7 @@ import pytest
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from dagster_runs import materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from world import policy_body

@@ -13,7 +13,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.protocol.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity
 from dagster_runs import failure, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project

@@ -19,7 +19,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
 from comity.steps.permits import restriction
-from comity.steps.permits.same_kind import arranged
+from comity.steps.permits.original_types import arranged
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted

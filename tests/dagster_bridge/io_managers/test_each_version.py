@@ -19,8 +19,8 @@ from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
 from comity.node.client import NodeClient, ReleaseForm, TermForm, VerificationForm
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.signing.hand import now
-from comity.protocol.governance import Release
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.governance import Release
+from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
 from houses import RunningHouse, found, hand_of, inhabited
 from waiting import Wait

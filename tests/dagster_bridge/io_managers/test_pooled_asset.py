@@ -8,7 +8,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern, pooled_asset
 from comity.dagster_bridge.dagster_facts.internals import function_of
-from comity.node.client.ticket_tags import TICKET_TAG
+from comity.node.launching.ticket_tags import TICKET_TAG
 from comity.protocol.errors import ConfigError
 from fake_node import execute
 from launching import launching

@@ -19,7 +19,7 @@ from comity.node.api.app import application
 from comity.node.client import NodeClient
 from comity.node.client.node_errors import problem_of
 from comity.node.client.problems import Problem
-from comity.protocol.governance import Release
+from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.partner_copies import PartnerCopies
 from comity.steps.storage.exchange.shared_locations import shared_locations

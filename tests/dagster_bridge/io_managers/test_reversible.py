@@ -20,8 +20,8 @@ from comity.node.coalition.governance_files import RULES_TEMPLATE
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import approval
 from comity.node.signing.credentials import Wish, issued
-from comity.protocol.envelope import decode_record
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.envelope import decode_record
 from dagster_runs import failure, materialized, run_beside
 from fake_node import FakeNode, execute, fake_home
 from houses import RunningHouse, hand_of

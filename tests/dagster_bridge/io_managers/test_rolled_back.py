@@ -14,8 +14,8 @@ import trio
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import VerificationForm
-from comity.protocol.governance import Release
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.bodies.governance import Release
+from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.steps.storage.disk.asset_folder import kept_versions
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.files.storage import FilesStorage

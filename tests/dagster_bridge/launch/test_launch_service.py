@@ -16,9 +16,9 @@ import pytest
 import trio
 
 from api_calls import equip, submit_record
-from comity.node.client.dagster_webserver import TICKET_TAG
-from comity.node.client.ticket_tags import ticket_in
 from comity.node.home.keystore import companion, create_key
+from comity.node.launching.dagster_webserver import TICKET_TAG
+from comity.node.launching.ticket_tags import ticket_in
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import Wish, issued
 from comity.protocol.errors import ConfigError
@@ -195,7 +195,7 @@ async def launched_by_agent(house: RunningHouse, dagster: Service, *more: str) -
 
 async def approve(house: RunningHouse, intent: str) -> None:
     from comity.node.signing.asking import approval
-    from comity.protocol.envelope import decode_record
+    from comity.protocol.writing.envelope import decode_record
 
     wish = Wish("operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",))
     officer = await person(house, wish)

@@ -15,7 +15,7 @@ import pytest
 from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
 from comity.dagster_bridge.launch.report import HELD_SINCE_TAG
 from comity.node.client import RunStanding, StepAnswer, StepForm, TermForm
-from comity.node.client.ticket_tags import PART_CHARACTERS, TICKET_TAG, ticket_in, ticket_tags
+from comity.node.launching.ticket_tags import PART_CHARACTERS, TICKET_TAG, ticket_in, ticket_tags
 from fake_node import FakeNode, deferred, execute, fake_home, refused
 from launching import launching
 from postgresql import postgresql

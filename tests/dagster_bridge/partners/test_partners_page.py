@@ -15,10 +15,10 @@ import trio
 from api_calls import equip, released
 from comity.dagster_bridge import govern, partner_sensor
 from comity.node.home.copy_notes import Note
-from comity.protocol.envelope import decode_record
-from comity.protocol.execution import Actuation
-from comity.protocol.records import decode_body
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.exchange.sidecar import decode_sidecar
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import decode_record
 from dagster_runs import materialized, run_beside
 from houses import found, inhabited
 from s3_server import SECRET, bucket, s3_server

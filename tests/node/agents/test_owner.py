@@ -11,8 +11,8 @@ import pytest
 
 from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
 from comity.node.client import NodeError
-from comity.protocol.extracts import Statement
-from comity.protocol.toml_values import date_of
+from comity.protocol.deciding.extracts import Statement
+from comity.protocol.writing.toml_values import date_of
 from studies import Member, Studies, eventually, policy, studies
 
 pytestmark = pytest.mark.xdist_group("agent-owner")
@@ -192,7 +192,7 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
     assert shown["statement"]["text"] == sql
     with monkeypatch.context() as lying:
         other = Statement(bytes.fromhex(shown["statement"]["salt"]), "SELECT 1")
-        lying.setattr("comity.node.core.answering.statement_for_peer", lambda *_: other)
+        lying.setattr("comity.node.core.peer_requests.statement_for_peer", lambda *_: other)
         assert "statement" not in clinic.institute.comity("intent", "show", shown["intent"])
     approver.approve(shown["intent"])
     assert one.call("wait", request=said["request"])["rows"] == [[{"cell": "wanted"}, 12]]

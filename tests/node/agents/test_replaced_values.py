@@ -13,9 +13,9 @@ import pytest
 
 from agents import Holder, agent, serving
 from comity.node.client import NodeError, OutputForm
-from comity.node.client.subject_client import permit_values
 from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
+from comity.node.subjects.subject_client import permit_values
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.course.staged_output import StagedOutput
@@ -331,5 +331,5 @@ def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, a
     made(clinic, "history", rows, "hidden/guesses")
     for _ in range(201):
         made(clinic, "history", rows, "history")
-    monkeypatch.setattr("comity.node.intents.work.replacements._KEPT", {})
+    monkeypatch.setattr("comity.node.intents.work.masking_lineage._KEPT", {})
     assert "an agent has chosen values" in error(asking, "FROM history")

@@ -18,8 +18,8 @@ from comity.node.home.keystore import companion, create_key
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import now
 from comity.node.signing.publications import owner_policy_record
-from comity.protocol.execution import Observation
-from comity.protocol.governance import Policy
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import Policy
 from houses import found, hand_of, inhabited, join, sign, street
 from world import NORTH, SOUTH, policy_body
 
@@ -88,7 +88,7 @@ async def test_an_unknown_record_is_not_found(place: Path) -> None:
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.successors import draft_successor
+    from comity.node.coalition.next_epoch_drafts import draft_successor
     from houses import card_of, make_member
 
     homes = found(place)
@@ -118,8 +118,8 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
 
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.successors import draft_successor
-    from comity.node.coalition.tolerance import tolerance
+    from comity.node.coalition.fault_tolerance import tolerance
+    from comity.node.coalition.next_epoch_drafts import draft_successor
     from houses import card_of, make_member
 
     (home,) = found(place, SOLO).values()

@@ -23,8 +23,8 @@ from comity.node.client import (
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.credentials import Wish, issued, revoked
 from comity.node.signing.hand import now
-from comity.protocol.execution import Observation
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, without_gossip
 from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 

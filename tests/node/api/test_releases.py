@@ -17,8 +17,8 @@ from comity.node.client import FormInvalidError, NodeClient, NotFoundError, Rele
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.view import governance_of
 from comity.node.signing.hand import now
-from comity.protocol.governance import Release
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.bodies.governance import Release
+from comity.protocol.exchange.sidecar import decode_sidecar
 from command_line import comity
 from houses import RunningHouse, found, hand_of, inhabited
 from world import INSTITUTE, NORTH, SOUTH, policy_body

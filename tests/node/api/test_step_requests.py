@@ -16,7 +16,7 @@ from comity.node.api.step_requests import (
     prepare,
 )
 from comity.node.client.forms import InputForm, OutputForm, StepForm
-from comity.protocol.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock
 from world import INSTITUTE, NORTH, SOUTH, World

@@ -41,12 +41,12 @@ from comity.node.client import (
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import FailureForm, InputRead, RefusalForm
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
-from comity.node.client.subject_client import permit_values
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files, trusted_by_workers
+from comity.node.subjects.subject_client import permit_values
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from cutting_proxy import Cut, CuttingProxy

@@ -19,10 +19,10 @@ from comity.node.core.cosigning import certificates
 from comity.node.core.own_log import write_control
 from comity.node.maintenance.pruning import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
-from comity.protocol.control import control_subject
+from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.limits import LATE_S
-from comity.protocol.records import decode_body
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.toml_values import date_of
 from command_line import comity
 from older_stores import make_older, sql
 from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing

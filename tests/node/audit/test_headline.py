@@ -16,7 +16,7 @@ from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.maintenance.pruning import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.node.store.scan import Scan
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 from command_line import comity
 from older_stores import sql
 from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic

@@ -11,13 +11,13 @@ import pytest
 
 from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
-from comity.node.audit import first_form, report, sources, statement
+from comity.node.audit import report, rows_v1, sources, statement
 from comity.node.audit.log_writing import LogWriter
-from comity.node.audit.requests import Matter
 from comity.node.audit.rows import Row, in_words
+from comity.node.audit.rows_from_records import Matter
 from comity.node.client import OutputForm, VerificationForm
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.toml_values import date_of
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.writing.toml_values import date_of
 from command_line import comity
 from houses import found, inhabited
 from studies import IN_STUDY, NOTHING_PERSONAL, PATIENTS, clinic_and_institute, eventually, studies
@@ -94,12 +94,12 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "has not the fields of its form" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:
-        patched.setattr(Matter, "rows", first_form.rows_of)
+        patched.setattr(Matter, "rows", rows_v1.rows_of)
         patched.setattr(statement, "FORM", 1)
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run(house, "audit", "--out", place / "first")
     checked = comity("verify", place / "first", "--json").json
-    assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [first_form.NOTE])
+    assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [rows_v1.NOTE])
     # That form keeps a decline by chance, if the approval is of the same second.
     assert len(checked["left_out"]) in (4, 5)
     assert "The request was refused" in comity("verify", place / "first").output

@@ -24,10 +24,10 @@ from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
 from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
-from comity.node.core import answering
+from comity.node.core import peer_requests
 from comity.node.maintenance.pruning import open_store, plan
 from comity.node.stopped import prune_stopped
-from comity.protocol.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity
 from studies import studies
 from world import NORTH, SOUTH, policy_body
@@ -210,7 +210,7 @@ async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: P
 
 
 async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
-    monkeypatch.setattr(answering, "VOTED_MAX", 2)
+    monkeypatch.setattr(peer_requests, "VOTED_MAX", 2)
     async with month(place, busy=False) as m:
         for name in "abcde":
             await make(m.north, await m.ask(name, f"plain/{name}"), b"x")

@@ -15,10 +15,10 @@ from comity.node.client import ReleaseForm
 from comity.node.client.forms import SourcesForm
 from comity.node.home.keystore import create_key
 from comity.node.signing.credentials import Wish, issued, revocation_of
-from comity.protocol.execution import Observation
-from comity.protocol.governance import Release
-from comity.protocol.identifiers import sha256
-from comity.protocol.reviews import OUTCOMES, parameters_of
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import Release
+from comity.protocol.deciding.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.writing.identifiers import sha256
 from command_line import comity
 from houses import found, hand_of, inhabited
 from world import NORTH, SOUTH, policy_body

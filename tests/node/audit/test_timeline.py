@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.audit.past import Past
+from comity.node.audit.past_governance import Past
 from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
 from comity.node.facts.audit_mode import AuditMode
 from comity.node.store.history import as_stored
-from comity.protocol.control import control_subject
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Observation
-from comity.protocol.toml_values import date_of
+from comity.protocol.bodies.control_changes import control_subject
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.toml_values import date_of
 from world import NORTH, SOUTH, START, World
 
 ON, OFF = AuditMode((f"{NORTH}/export",)).parts()[0], AuditMode().parts()[0]

@@ -18,7 +18,7 @@ from comity.node.clearance.request import Use
 from comity.node.clearance.table import TABLE
 from comity.node.client.forms import CheckForm, VerificationForm
 from comity.node.home.home import Home
-from comity.protocol.sealing import recipient_statement
+from comity.protocol.exchange.sealing import recipient_statement
 from older_stores import sql
 from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore, studies
 

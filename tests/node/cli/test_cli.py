@@ -24,9 +24,9 @@ from comity.node.home.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import whole_subject
-from comity.protocol.envelope import decode_record
 from comity.protocol.errors import ConfigError
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import decode_record
 from command_line import Said, comity
 from houses import environment, found, hand_of
 from next_epochs import EAST, after_two_ballots
@@ -126,7 +126,7 @@ try:
 except SystemExit:
     pass
 heavy = {"cedarpy", "cryptography", "dagster", "hypercorn", "libp2p", "nacl", "starlette", "trio"}
-heavy |= {"comity.node.client.forms", "comity.protocol.governance"}
+heavy |= {"comity.node.client.forms", "comity.protocol.bodies.governance"}
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(

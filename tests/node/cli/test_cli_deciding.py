@@ -25,9 +25,9 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
-from comity.protocol.envelope import decode_record
-from comity.protocol.governance import AuthorityClass, Purpose
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import AuthorityClass, Purpose
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse, found, inhabited
 from world import INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body

@@ -31,7 +31,7 @@ from comity.node.coalition.invitation_code import Code, format_code, parse_code,
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.coalition.invitation_forms import Answer, Founders, Introduction, Request, unpacked
 from comity.node.coalition.memberships import memberships
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.view import policies_of
 from comity.node.dev.founding import free_ports
 from comity.node.home.home import Home

@@ -14,12 +14,12 @@ from rich.console import Console
 from api_calls import equip, make, step, submit
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.cli.membership.coalition_proposals import say_proposals
-from comity.node.cli.membership.consequences import _of_departure
+from comity.node.cli.membership.epoch_effects import _of_departure
 from comity.node.cli.terminal.words import when
 from comity.node.clock import DAY_S
 from comity.node.coalition.proposing import _awaited, _changes
-from comity.protocol.governance import Prepare
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import Prepare
+from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse, found, make_member
 from nodes import still

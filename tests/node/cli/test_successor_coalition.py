@@ -10,7 +10,7 @@ import pytest
 from comity.node.client import NodeClient
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
-from comity.protocol.governance import Purpose
+from comity.protocol.bodies.governance import Purpose
 from command_line import comity
 from houses import found, short_folder
 from organizations import Organization

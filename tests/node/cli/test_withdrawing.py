@@ -10,7 +10,7 @@ import trio
 
 from comity.node.cli.terminal.words import when
 from comity.node.client import NotPermittedError, StartForm
-from comity.protocol.envelope import decode_record
+from comity.protocol.writing.envelope import decode_record
 from command_line import Said, comity
 from houses import RunningHouse
 from page_visits import OFFICER, ask_for_pooled, pair

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.client.sql.dbt_forecast import forecast, over_all_steps
-from comity.node.client.sql.dbt_manifest import dbt_columns, dbt_keeps_rows
+from comity.node.sql_tracing.dbt_forecast import forecast, over_all_steps
+from comity.node.sql_tracing.dbt_manifest import dbt_columns, dbt_keeps_rows
 
 STAGED = """
 with source as (select * from {{ source('shop', 'people') }}), orders as (select * from {{ ref('orders') }}),

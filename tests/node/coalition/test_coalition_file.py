@@ -24,11 +24,11 @@ from comity.node.coalition.coalition_file import (
     read_coalition,
     write_coalition,
 )
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import Header, SignedRecord, body_reference
+from comity.protocol.bodies.governance import Epoch, NodeCertificate
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Epoch, NodeCertificate
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
 from said import KEY, say, say_epoch
 
 NORTH, SOUTH, BOARD = "clinic-north.example", "clinic-south.example", "board.example"

@@ -20,12 +20,12 @@ from comity.node.coalition.coalition_file import (
 )
 from comity.node.coalition.founding import certify, sign_draft
 from comity.node.coalition.merging import Copy, _governing, merge_copies
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
 from comity.node.maintenance.joining import merged_records
+from comity.protocol.bodies.governance import Commit
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Commit
 from command_line import comity
 from houses import card_of, draft, found, hand_of, join, make_member, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH

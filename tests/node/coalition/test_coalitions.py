@@ -17,6 +17,7 @@ from comity.node.clock import DAY_S
 from comity.node.coalition import founding
 from comity.node.coalition.cards import format_card, read_card, require_distinct, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition, parse_coalition
+from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.founding import (
     certificate_for,
     draft_genesis,
@@ -25,18 +26,17 @@ from comity.node.coalition.founding import (
     sign_draft,
 )
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.successors import draft_successor
-from comity.node.coalition.tolerance import tolerance
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.verifying import require_joinable, require_successor, verified
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, Home
 from comity.node.home.keystore import author_from_key, companion, create_key
 from comity.node.home.tokens import read_token, read_tokens
 from comity.node.maintenance.new_home import NewHome, make_home
-from comity.protocol.editions import Edition
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Taxonomy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import AssetRule, ColumnClass, Taxonomy
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.toml_values import date_of
+from comity.protocol.writing.toml_values import date_of
 from houses import card_of, draft, found, hand_of, join, make_member, no_passphrase, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 

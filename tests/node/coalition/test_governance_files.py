@@ -18,11 +18,11 @@ from comity.node.coalition.governance_files import (
     read_taxonomy,
 )
 from comity.node.coalition.governance_names import name_warnings
-from comity.protocol.editions import Edition
-from comity.protocol.encoding import Form, decode, encode
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Release
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import AssetRule, ColumnClass, Member, Release
 from comity.protocol.limits import STRING_BYTES_MAX
+from comity.protocol.writing.encoding import Form, decode, encode
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.meeting import Meeting, meeting
+from comity.node.coalition.connectivity import Meeting, meeting
 from comity.node.core.peers import Seen
 from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination

@@ -13,9 +13,9 @@ from comity.node.coalition.founding import require_readable
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.proposed_rules import MadeTable, additions, proposed_files, write_missing
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import pattern_matches
+from comity.protocol.writing.identifiers import pattern_matches
 
 PERSONAL = """
     email customer_email EmailAddress e-mail contact_email_primary phone phone_number mobile_phone Telefonnummer

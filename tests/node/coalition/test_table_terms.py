@@ -10,7 +10,7 @@ from comity.node.cli.membership.inviting import Founding
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.node.coalition.founding import digests_of, require_readable
 from comity.node.coalition.governance_files import NamedPolicy, read_policy
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column
 from command_line import comity

@@ -16,7 +16,7 @@ from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.local.project_rules import bring_into_force
 from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, for_coalition
-from comity.node.views import meeting_now
+from comity.node.views import connectivity
 from command_line import comity, commands
 from houses import short_folder
 from studies import AT_HOME, IN_STUDY, INSTITUTE, NORTH, SOUTH, Member, Studies, eventually
@@ -100,7 +100,7 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both partners have an address, so only their answers show that they do not meet."""
-    monkeypatch.setattr(meeting_now, "CATCHING_UP_S", -1)
+    monkeypatch.setattr(connectivity, "CATCHING_UP_S", -1)
     north, south, institute = members = three(
         here, south="/dns/s.example/tcp/1", institute="/dns/i.example/tcp/1"
     )

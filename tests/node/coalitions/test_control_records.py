@@ -15,7 +15,7 @@ from comity.node.home.home import Home
 from comity.node.maintenance.pruning import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.node.store.history import history
-from comity.protocol.control import control_subject
+from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.errors import ConfigError, StoreError
 from comity.steps.node_access.governed_assets import may_govern
 from older_stores import make_older, sql

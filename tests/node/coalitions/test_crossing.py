@@ -12,8 +12,8 @@ import pytest
 from comity.node.client import NodeError, OutputForm, VerificationForm, WithdrawalForm
 from comity.node.client.forms import CheckForm, ColumnNoteForm
 from comity.node.client.governance_forms import ReleaseForm
-from comity.protocol.column_classes import column_key
-from comity.protocol.records import decode_body
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.writing.body_decoding import decode_body
 from studies import (
     AT_HOME,
     EAST,

@@ -9,11 +9,11 @@ import pytest
 
 from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
-from comity.node.client.subject_client import send_index
-from comity.node.client.subject_index import Subjects
-from comity.node.intents.deciding import meet
-from comity.protocol.envelope import decode_record
-from comity.protocol.sidecar import decode_sidecar
+from comity.node.intents.deciding import joint_decision
+from comity.node.subjects.subject_client import send_index
+from comity.node.subjects.subject_index import Subjects
+from comity.protocol.exchange.sidecar import decode_sidecar
+from comity.protocol.writing.envelope import decode_record
 from command_line import comity
 from organizations import CONTEXT, DIGEST
 from studies import (
@@ -214,7 +214,7 @@ def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Stud
 def test_internal_outputs_go_on_while_the_partner_is_down(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(meet, "PATIENCE_S", 1)
+    monkeypatch.setattr(joint_decision, "PATIENCE_S", 1)
     north, institute = clinic_and_institute(here)
     institute.stop()
     assert north.step(BOTH, together=True, wait_s=0.0).outcome in ("defer", "held")

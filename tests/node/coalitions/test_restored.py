@@ -12,12 +12,12 @@ from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
 from comity.node.client.forms import CheckForm, FailureForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.client.subject_client import permit_values
 from comity.node.core import service
 from comity.node.home.home import Home
 from comity.node.home.restores import undone
 from comity.node.signing.hand import now
-from comity.protocol.identifiers import sha256
+from comity.node.subjects.subject_client import permit_values
+from comity.protocol.writing.identifiers import sha256
 from command_line import comity
 from lineage_events import with_endpoint
 from older_stores import no_cursors, sql

@@ -23,7 +23,7 @@ from comity.node.clock import SystemClock
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.home.home import Home
 from comity.node.signing.hand import now
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
 from older_stores import sql
 from organizations import DIGEST

@@ -14,12 +14,12 @@ import pytest
 from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
 from comity.node.client.forms import CheckForm, WithheldForm
 from comity.node.client.problems import Refused
-from comity.node.client.subject_client import send_index
-from comity.node.client.subject_index import Subjects
 from comity.node.home.home import Home
 from comity.node.intents.deciding import filing
-from comity.protocol.control import CONTROLS
-from comity.protocol.records import decode_body
+from comity.node.subjects.subject_client import send_index
+from comity.node.subjects.subject_index import Subjects
+from comity.protocol.bodies.control_changes import CONTROLS
+from comity.protocol.writing.body_decoding import decode_body
 from organizations import DIGEST
 from studies import APPROVED, DEFERRED, Member, Studies, clinic_and_institute, eventually, on, studies
 
@@ -116,7 +116,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
     north.stop()
     with closing(sqlite3.connect(Home(north.home).store)) as store, store:
         store.execute("DELETE FROM records WHERE kind = 'start'")
-    monkeypatch.setattr("comity.node.maintenance.twins.NEWEST_MAX", 0)
+    monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.NEWEST_MAX", 0)
     here.start(north)
     with pytest.raises(NodeError, match="no such start"):
         north.bridge.discard(DiscardForm(intent, begun, "released", DIGEST, 1, "text/csv", []))

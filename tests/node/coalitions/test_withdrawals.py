@@ -10,14 +10,14 @@ import pytest
 
 from alliances import Alliance, Region
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
-from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.subject_client import permit_values, send_index
-from comity.node.client.subject_index import Subjects
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition import founding
-from comity.protocol.editions import Edition
-from comity.protocol.identifiers import sha256
+from comity.node.subjects.subject_client import permit_values, send_index
+from comity.node.subjects.subject_index import Subjects
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.replaced_values import OLDER_ROWS
+from comity.protocol.writing.identifiers import sha256
 from command_line import comity
 from houses import EarlierClock
 from studies import (

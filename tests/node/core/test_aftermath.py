@@ -10,19 +10,19 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.aftermath import mark as aftermath_mark
-from comity.attestation.machines.gathering import certificate_records
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.invalidation import mark as aftermath_mark
+from comity.attestation.machines.records_for_ask import certificate_records
 from comity.node.client.forms import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
 from comity.node.client.problems import Refused
-from comity.node.core import unsettled
+from comity.node.core import versions_to_recheck
 from comity.node.core.outgoing import Wake
-from comity.node.intents.work import reads, reports, starts
+from comity.node.intents.work import reads, starts, verifications
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.views import lineage as ancestry
 from comity.node.views.version_reports import said_of
-from comity.protocol.execution import Observation
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from versions_made import asked, make
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, RULES, SOUTH, START, World, policy_body
@@ -186,7 +186,7 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump: object) 
 
         async def check(*, passed: bool) -> None:
             form = CheckForm("plain/a", a.hex(), "rows_there", passed)
-            await north.service.call(lambda: reports.checked(north.core, form))
+            await north.service.call(lambda: verifications.checked(north.core, form))
 
         await check(passed=False)
         await until(lambda: marks(institute, b))
@@ -212,7 +212,7 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump: object) -> 
             return bool(reads.read(north.core, asked).admitted)
 
         failed = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: reports.checked(north.core, failed))
+        await north.service.call(lambda: verifications.checked(north.core, failed))
         assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
         uses = await asked(north, world, "plain/b", A)
         assert not admitted(to_check=True, intent=uses.intent)
@@ -226,7 +226,7 @@ async def test_a_warning_of_a_check_bars_nobody(autojump: object) -> None:
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
         form = CheckForm("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
-        await north.service.call(lambda: reports.checked(north.core, form))
+        await north.service.call(lambda: verifications.checked(north.core, form))
         assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
 
@@ -275,7 +275,7 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
 async def test_many_descendants_are_marked_in_turns(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -337,7 +337,7 @@ async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump: ob
         first = await make(north, world, "plain/a")
         second = await make(north, world, "plain/a", run="2")
         form = CheckForm("plain/a", first.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: reports.checked(north.core, form))
+        await north.service.call(lambda: verifications.checked(north.core, form))
         await say(north, second)
         await until(lambda: spoken_of(north, second))
         assert (state(north, second), head(north, A)) == ("quarantined", second)
@@ -385,7 +385,7 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
         # Another word against the same version, at another time, says nothing new of what was made from it.
         await let_pass(3)
         again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
-        await north.service.call(lambda: reports.verify_version(north.core, again))
+        await north.service.call(lambda: verifications.verify_version(north.core, again))
         await until(lambda: len(said_of(north.core, a)["said"]) == 3)
         await let_pass(3)
         assert marks_by(north, b) == [NORTH]
@@ -431,7 +431,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump:
 
 
 def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 1)
+    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 1)
     world = World(FOUR)
     south = world[SOUTH]
     core = still(world, NORTH)

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.aftermath import MARKS_MAX, against
-from comity.node.core import unsettled
+from comity.attestation.machines.invalidation import MARKS_MAX, against
+from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Content, Metering, Observation
-from comity.protocol.governance import Revocation
-from comity.protocol.governance_state import GovernanceState
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Actuation, Content, Metering, Observation
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import HEADER_BYTES_MAX
-from comity.protocol.outcome import Obligation
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from nodes import Still, still
 from world import BOARD, FOUR, NORTH, SOUTH, START, Organization, World
 
@@ -95,7 +95,7 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
 def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     core, source, made = used(world, 9)
     core.admit([world[BOARD].observe(source.id, "failed")])

@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.facts.entitlements import CREDENTIALS_MAX, approvals_by, held_by
+from comity.node.facts.approvers import CREDENTIALS_MAX, approvals_by, held_by
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.page import views as page_views
@@ -18,11 +18,11 @@ from comity.node.signing.asking import approval
 from comity.node.views.node_state import decisions
 from comity.node.views.waiting_list import waiting
 from comity.node.views.why import why
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Observation
-from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Need
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.outcome import Need
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from next_epochs import successor
 from nodes import RunningNode, running, until
 from stepping import make, step, submit

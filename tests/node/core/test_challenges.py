@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from attested import challenges
-from comity.node.core.answering import answer_peer
 from comity.node.core.challenges import RENEW_S, taken_challenge
-from comity.protocol.frames import AskChallengeFrame, ProblemFrame, RecordsFrame, decode_answer, encode_frame
+from comity.node.core.peer_requests import answer_peer
+from comity.protocol.exchange.frames import (
+    AskChallengeFrame,
+    ProblemFrame,
+    RecordsFrame,
+    decode_answer,
+    encode_frame,
+)
 from nodes import still
 from world import INSTITUTE, NORTH, SOUTH, START, World
 

@@ -11,15 +11,22 @@ import trio.testing
 
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
-from comity.node.core.answering import answer_peer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake
+from comity.node.core.peer_requests import answer_peer
 from comity.node.store.queries import Store
 from comity.node.store.rows import IntentRow
-from comity.protocol.envelope import SignedRecord, decode_record
-from comity.protocol.frames import Answer, AskFrame, PageFrame, VoteFrame, decode_answer, encode_frame
+from comity.protocol.exchange.frames import (
+    Answer,
+    AskFrame,
+    PageFrame,
+    VoteFrame,
+    decode_answer,
+    encode_frame,
+)
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
+from comity.protocol.writing.envelope import SignedRecord, decode_record
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import successor
@@ -112,7 +119,7 @@ def test_more_epochs_than_may_wait_are_taken_when_the_first_have_begun() -> None
 
 def test_epoch_that_waits_travels_on(store: Store) -> None:
     """Whoever pulls learns of it before it begins."""
-    from comity.protocol.frames import FeedFrame
+    from comity.protocol.exchange.frames import FeedFrame
 
     world = World()
     core = core_of(world, NORTH, store, ManualClock(START))
@@ -308,7 +315,7 @@ def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:
     import msgspec
 
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.records import decode_body
+    from comity.protocol.writing.body_decoding import decode_body
 
     body: Any = decode_body(ask)
     record: SignedRecord = north.node.write(

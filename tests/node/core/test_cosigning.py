@@ -19,8 +19,8 @@ from comity.node.core.own_log import Reply
 from comity.node.core.witnessing import peer_reply
 from comity.node.store.notes import KeptCheckpoint
 from comity.node.store.queries import Store
-from comity.protocol.accountability import Misbehaviour
-from comity.protocol.frames import CosignFrame, ProblemFrame, encode_frame
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.exchange.frames import CosignFrame, ProblemFrame, encode_frame
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from nodes import still

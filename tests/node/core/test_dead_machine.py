@@ -18,8 +18,8 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.frames import DeclineFrame
+from comity.protocol.exchange.frames import DeclineFrame
+from comity.protocol.writing.envelope import SignedRecord
 from crashing import Clock, MortalStore
 from houses import environment, short_folder
 from machine_tools import ROOT, cannot, tool

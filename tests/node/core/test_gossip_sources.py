@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from comity.gossip.gossip import Heard
 from comity.node.core import gossiping
 from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, Gossiping, others
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
 AUTHOR = "spiffe://author.example/node/n1"

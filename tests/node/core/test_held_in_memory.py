@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.attestation.machines import recent_records
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from nodes import still
 from world import NORTH, SOUTH, World
 

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from comity.attestation.machines import requester
-from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.pending_intent import Pursuit
 from comity.attestation.machines.requester_events import Declined, NewsArrived, VoteArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
@@ -21,8 +21,8 @@ from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import filing as steps
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
 from comity.node.views import node_state as views
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import LEASE_S
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from simulation import Simulation, naysayer
 from stepping import defaults, make, step, submit

@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from comity import __version__
-from comity.node.core.answering import answer_peer
 from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import (
     MARGIN_S,
@@ -20,12 +19,13 @@ from comity.node.core.lost_records import (
     lost_to_ask_for,
     note_regained,
 )
+from comity.node.core.peer_requests import answer_peer
 from comity.node.core.pulling import feed_request
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.facts.standings import standing_of
+from comity.node.facts.intent_status import standing_of
 from comity.node.store.notes import Loss
 from comity.node.views.node_state import status
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     FeedFrame,
     PageFrame,
     ProblemFrame,
@@ -34,8 +34,8 @@ from comity.protocol.frames import (
     decode_request,
     encode_frame,
 )
-from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import KINDS
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.kinds import KINDS
 from memory_network import MemoryNetwork
 from memory_store import MemoryStore
 from nodes import Inline, RunningNode, TrioClock, running, still, until

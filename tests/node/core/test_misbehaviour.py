@@ -15,20 +15,27 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.accuser import PROOFS_OF_RULE_MAX
 from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.answering import answer_peer
 from comity.node.core.batches import in_frames
 from comity.node.core.core import CoalitionCore
+from comity.node.core.peer_requests import answer_peer
 from comity.node.facts import versions
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
 from comity.node.views import node_state as views
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.frames import AskFrame, DeclineFrame, OfferFrame, VoteFrame, decode_answer, encode_frame
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.exchange.frames import (
+    AskFrame,
+    DeclineFrame,
+    OfferFrame,
+    VoteFrame,
+    decode_answer,
+    encode_frame,
+)
 from comity.protocol.limits import FRAME_BYTES_MAX
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, still, until
 from stories import permit_of
@@ -55,7 +62,7 @@ def step(output: str) -> StepForm:
 
 async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = authorities.Defaults(purpose="care", credential=credential)
+    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential)
     answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 

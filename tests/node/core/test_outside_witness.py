@@ -16,8 +16,8 @@ from comity.gossip.no_peers import NoPeers
 from comity.node.client.audit_forms import AuditClient
 from comity.node.home.config import read_config
 from comity.node.store.queries import Store
-from comity.protocol.control import control_subject
-from comity.protocol.execution import Observation
+from comity.protocol.bodies.control_changes import control_subject
+from comity.protocol.bodies.execution import Observation
 from command_line import comity
 from houses import DEADLINE_S, found, street
 from http_witness import DRIPS, PREFIX, HttpWitness, http_witness

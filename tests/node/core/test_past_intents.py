@@ -10,12 +10,12 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines import requester
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import node_state as views
 from comity.node.views.waiting_list import waiting
-from comity.protocol.execution import Ask, Observation, Permit, ScopeEpoch
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Ask, Observation, Permit, ScopeEpoch
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
@@ -32,7 +32,7 @@ async def submit(
         outputs=[OutputForm(each) for each in (output, *more)],
         together=together,
     )
-    defaults = authorities.Defaults(
+    defaults = credentials_and_tickets.Defaults(
         purpose="care", credential=world[NORTH].credentials["automation/main"][1].id
     )
     answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))

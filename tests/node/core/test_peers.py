@@ -9,10 +9,10 @@ from comity.gossip.transport import PEERS_MAX, check_peers
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peers import ends_of, former_of, peers_from
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import NodeCertificate
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor

@@ -10,13 +10,13 @@ import trio
 
 from comity.node.client.forms import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
-from comity.node.facts import published_assets, targets, unnamed_runs
+from comity.node.facts import automation_credentials, published_assets, record_lookup
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.work import reads
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from older_stores import make_older
 from versions_made import asked, make
@@ -67,7 +67,7 @@ async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
         assert newest(north, A, "preview/pr-13") == first
         content = b"plain/a 1"
         assert reads.read(north.core, ReadForm("", A, sha256(content).hex(), len(content))).admitted
-        assert targets.target_of(north.core, "plain/a") == first
+        assert record_lookup.target_of(north.core, "plain/a") == first
         second = await make(north, world, "plain/a", run="2")
         again = await make(north, world, "plain/a", run="pr2", who=PREVIEWS)
         # One count for all, and each realm goes on from its own version.
@@ -140,12 +140,12 @@ def test_a_credential_for_a_preview_turns_no_other_run_into_one() -> None:
     world = world_with_previews(NORTH)
     main = world[NORTH].credentials["automation/main"][1]
     core = still(world, NORTH)
-    assert unnamed_runs.automation_of(core) == main.id
-    assert unnamed_runs.usual_realm(core) == "production"
-    assert unnamed_runs.is_apart(core, PREVIEW)
+    assert automation_credentials.automation_of(core) == main.id
+    assert automation_credentials.usual_realm(core) == "production"
+    assert automation_credentials.is_apart(core, PREVIEW)
     # Nor does it when the one for production has ended.
     core.admit([world[NORTH].revoke(main.id)])
-    assert unnamed_runs.automation_of(core) is None
+    assert automation_credentials.automation_of(core) is None
 
 
 def test_whoever_has_only_previews_works_in_them() -> None:
@@ -155,10 +155,10 @@ def test_whoever_has_only_previews_works_in_them() -> None:
         world[NORTH].credential(PREVIEWS, kind="automation", held_by="node/n1", realms=(PREVIEW,))
     )
     core = still(world, NORTH)
-    assert unnamed_runs.automation_of(core) == world[NORTH].credentials[PREVIEWS][1].id
-    assert unnamed_runs.usual_realm(core) == PREVIEW
-    assert not unnamed_runs.is_apart(core, PREVIEW)
-    assert unnamed_runs.is_apart(core, "preview/isolated")
+    assert automation_credentials.automation_of(core) == world[NORTH].credentials[PREVIEWS][1].id
+    assert automation_credentials.usual_realm(core) == PREVIEW
+    assert not automation_credentials.is_apart(core, PREVIEW)
+    assert automation_credentials.is_apart(core, "preview/isolated")
 
 
 async def test_a_store_of_before_gives_production_its_version_back(autojump: object, tmp_path: Path) -> None:
@@ -201,6 +201,6 @@ def _with_previous(record: Any, previous: bytes) -> Any:
     import msgspec
 
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.records import decode_body
+    from comity.protocol.writing.body_decoding import decode_body
 
     return msgspec.structs.replace(decode_body(record), previous=previous, salt=NO_SALT)

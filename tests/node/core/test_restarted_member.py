@@ -10,10 +10,10 @@ import trio
 from comity.attestation.machines.requester import HURRIES_MAX
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
-from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, until
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
@@ -35,7 +35,7 @@ def form(output: str, *inputs: str) -> StepForm:
 
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = authorities.Defaults(purpose="care", credential=credential)
+    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential)
     answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults))
     return bytes.fromhex(answer.intent)
 

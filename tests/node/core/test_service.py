@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import trio
 
-from comity.attestation.machines.gathering import certificate_records
+from comity.attestation.machines.records_for_ask import certificate_records
 from comity.node.client.forms import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.core.service import PULL_EVERY_S
@@ -18,7 +18,7 @@ from comity.node.facts import published_assets
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.work import reads, sidecars, starts
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import BOARD, COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH, World
@@ -270,7 +270,13 @@ async def test_a_re_execution_resumes_the_waiting_intent(autojump: object) -> No
 
 
 async def test_hostile_bytes_at_the_peers_door(autojump: object) -> None:
-    from comity.protocol.frames import AskFrame, OfferFrame, ProblemFrame, decode_answer, encode_frame
+    from comity.protocol.exchange.frames import (
+        AskFrame,
+        OfferFrame,
+        ProblemFrame,
+        decode_answer,
+        encode_frame,
+    )
 
     async with four() as (_, nodes):
         north = nodes[NORTH]

@@ -20,7 +20,7 @@ from comity.node.client.audit_forms import AuditClient
 from comity.node.core import service, witnessing
 from comity.node.home.home import Home
 from comity.node.store.queries import Store
-from comity.protocol.frames import CosignFrame, decode_request
+from comity.protocol.exchange.frames import CosignFrame, decode_request
 from houses import EarlierClock, LocalTransport, RunningHouse, Street, found, street
 from nodes import until
 from older_stores import sql

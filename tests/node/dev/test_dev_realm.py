@@ -13,7 +13,7 @@ from comity.node.client import NotPermittedError, ReadForm, StepAnswer
 from comity.node.dev import folder as dev
 from comity.node.dev import founding as dev_founding
 from comity.node.dev.folder import REALM, REFUSED, DevFolder
-from comity.protocol.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.identifiers import PRODUCTION, sha256
 from houses import RunningHouse, short_folder, street
 
 HELLO = "first.dev.test/hello"

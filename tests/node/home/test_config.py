@@ -22,7 +22,7 @@ from comity.node.home.config import (
     write_config,
 )
 from comity.protocol.errors import ConfigError
-from comity.protocol.toml_document import parse_toml
+from comity.protocol.writing.toml_document import parse_toml
 
 MEMBER, NODE = "clinic-north.example", "spiffe://clinic-north.example/node/n1"
 SOUTH, BOARD = "spiffe://clinic-south.example/node/n1", "spiffe://board.example/node/n1"

@@ -14,8 +14,8 @@ from comity.attestation.authority.signing import verify_signature
 from comity.node.home.devices import Device
 from comity.node.home.home import Home
 from comity.node.home.keystore import load_holder_key, load_public
+from comity.protocol.bodies.governance import Suspension
 from comity.protocol.errors import ConfigError, DeviceError
-from comity.protocol.governance import Suspension
 from command_line import comity
 from houses import hand_of, make_member
 from signing_commands import make_key_service

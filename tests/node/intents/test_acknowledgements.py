@@ -15,13 +15,13 @@ from comity.attestation.machines import acknowledgements as acknowledged_module
 from comity.attestation.machines.acknowledger import acknowledge, reach_of
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Selection
-from comity.node.facts import revocations, targets
+from comity.node.facts import record_lookup, revocations
 from comity.node.views import lineage as ancestry
 from comity.node.views import lists
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import Acknowledgement
+from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, SUBJECTS_MAX
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import VerifiedRecord
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World
@@ -238,7 +238,7 @@ async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autoj
         north = nodes[NORTH]
         answer = await submit(north, world, step("plain/a"))
         await make(north, answer, b"made")
-        target = targets.target_of(north.core, "plain/a", None)
+        target = record_lookup.target_of(north.core, "plain/a", None)
         (made,) = ancestry.lineage(north.core, target)["actuations"]
         assert made["marks"] == []
         foreign = world[SOUTH].revoke(automation(world, NORTH).id)

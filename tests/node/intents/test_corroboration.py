@@ -9,9 +9,9 @@ import trio
 
 from comity.node.client.forms import CheckForm, InputForm, OutputForm, StepForm, TermForm, VerificationForm
 from comity.node.intents.deciding import explanations
-from comity.node.intents.drafting.authorities import Defaults
-from comity.node.intents.work import reports
-from comity.protocol.identifiers import sha256
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.work import verifications
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from versions_made import asked, make
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
@@ -36,7 +36,7 @@ async def check(node: RunningNode, version: bytes, *, passed: bool, severity: An
     form = CheckForm(
         A if node.name != NORTH else "plain/a", version.hex(), "rows_there", passed, severity=severity
     )
-    await node.service.call(lambda: reports.checked(node.core, form))
+    await node.service.call(lambda: verifications.checked(node.core, form))
 
 
 async def weighed(node: RunningNode, world: World, run: str) -> Any:
@@ -74,7 +74,7 @@ async def test_what_others_found_good_adds_to_the_weight(autojump: object) -> No
         await check(north, a, passed=True)
         await south.service.fetch_head(A, "")
         form = VerificationForm(a.hex(), "passed", checks=[TermForm("read_by_hand")])
-        await south.service.call(lambda: reports.verify_version(south.core, form))
+        await south.service.call(lambda: verifications.verify_version(south.core, form))
         await until(lambda: knows(institute, a, "passed", NORTH) and knows(institute, a, "passed", SOUTH))
         after = await weighed(institute, world, "after")
         assert [(term.source, term.ppm) for term in after.terms[1:]] == [(NORTH, 100_000), (SOUTH, 100_000)]

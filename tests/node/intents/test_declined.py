@@ -12,7 +12,7 @@ import trio
 from comity.node.client import LaunchedStep, LaunchForm, NodeClient, OutputForm, StandingsForm
 from comity.node.signing import asking
 from comity.node.signing.hand import Hand, now
-from comity.protocol.envelope import SignedRecord
+from comity.protocol.writing.envelope import SignedRecord
 from command_line import Said, comity
 from houses import DEADLINE_S, RunningHouse
 from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair

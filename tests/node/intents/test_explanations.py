@@ -15,9 +15,9 @@ from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import draft, is_governed
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from memory_network import MemoryNetwork
 from next_epochs import successor
 from nodes import RunningNode, TrioClock, still

@@ -31,13 +31,13 @@ from comity.node.client import (
 )
 from comity.node.facts.held_runs import UNHEARD_S_MAX, HeldRun, held_runs
 from comity.node.facts.run_signing import signable
-from comity.node.intents.drafting.authorities import Defaults
-from comity.node.intents.runs.holding import remember, standing_of
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.runs.holding_runs import remember, standing_of
 from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_facts
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, inhabited
 from nodes import still

@@ -9,12 +9,12 @@ from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.notify.watch import NEWEST, stamp
 from comity.node.page import views as page_views
-from comity.node.views import listings, lists
+from comity.node.views import lists, paging
 from comity.node.views import node_state as views
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Refusal
-from comity.protocol.governance import Revocation
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Refusal
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from nodes import still
 from world import FOUR, NORTH, SOUTH, START, Organization, World
 
@@ -40,7 +40,7 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
     own = [write(world[NORTH], f"own {n}") for n in range(3) for write in (refusal, revocation)]
     much = [
         write(world[SOUTH], str(n), LATE)
-        for n in range(listings.LISTED_MAX + 9)
+        for n in range(paging.LISTED_MAX + 9)
         for write in (refusal, revocation)
     ]
     assert not core.admit([*own, *much]).rejected

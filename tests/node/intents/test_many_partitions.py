@@ -15,9 +15,9 @@ from comity.node.intents.drafting.drafts import draft
 from comity.node.store.head_names import PREVIEWS, filed_as
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
-from comity.protocol.execution import Intent, Item
-from comity.protocol.identifiers import sha256
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import Intent, Item
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.identifiers import sha256
 from nodes import still
 from stepping import defaults, step
 from world import INSTITUTE, World

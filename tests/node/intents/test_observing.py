@@ -13,20 +13,20 @@ import trio.testing
 from rich.console import Console
 
 from comity.node.cli.rules.audit_mode import say_report
+from comity.node.client.audit_mode import EVERYTHING, Observed
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.client.observed import EVERYTHING, Observed
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding.decisions import submit
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import is_observed
-from comity.node.intents.runs.holding import remember
+from comity.node.intents.runs.audit_mode import DAYS_KEPT, Observer, note_alive
+from comity.node.intents.runs.holding_runs import remember
 from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
-from comity.node.intents.runs.observing import DAYS_KEPT, Observer, note_alive
-from comity.node.views.observations import report
+from comity.node.views.audit_mode_report import report
 from comity.node.views.uses import Period, uses
-from comity.protocol.governance import Policy
-from comity.protocol.identifiers import pattern_matches, sha256
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.writing.identifiers import pattern_matches, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock
 from world import FOUR, NORTH, RULES, World, policy_body
@@ -228,7 +228,7 @@ async def test_what_was_judged_under_an_older_policy_is_marked(
     seen.note(form("plain/a"))
     seen.note(form("scratch"))
     assert seen.said("outdated") == [False]
-    monkeypatch.setattr("comity.node.views.observations.policy_in_force", lambda _: "another")
+    monkeypatch.setattr("comity.node.views.audit_mode_report.policy_in_force", lambda _: "another")
     assert seen.said("outdated", "advice", "command") == [(True, "", "")]
 
 

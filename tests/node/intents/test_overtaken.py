@@ -11,11 +11,11 @@ from comity.node.client.forms import CheckForm, OutputForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.facts import answers
 from comity.node.intents.deciding import decisions
-from comity.node.intents.runs import holding
-from comity.node.intents.runs.holding import WAITED_FOR_S, withdraw_overtaken
-from comity.node.intents.work import reports
+from comity.node.intents.runs import holding_runs
+from comity.node.intents.runs.holding_runs import WAITED_FOR_S, withdraw_overtaken
+from comity.node.intents.work import verifications
 from comity.node.store.rows import Head
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import INSTITUTE, START, World
@@ -49,7 +49,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         form = LaunchForm(
             "dagster", "run-2", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])], holds=True
         )
-        holding.remember(node.core, form, [(form.steps[0], held)])
+        holding_runs.remember(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
         autojump.jump(WAITED_FOR_S)
         # Somebody runs it again once it is approved.
@@ -91,13 +91,13 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
         asked = await submit(node, world, step("pooled", credential=brief.id.hex()))
         assert standing(node, asked.intent) == "deferred"
         form = LaunchForm("dagster", "run-1", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])])
-        holding.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
-        stands = holding.standing_of(node.core, "run-1")
+        holding_runs.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
+        stands = holding_runs.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
         autojump.jump(2 * WAITED_FOR_S)
         # Its queue asks for it anew, under what is valid now.
-        stands = holding.standing_of(node.core, "run-1")
+        stands = holding_runs.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "ready"
         node.store.forget_run("run-1")
@@ -116,7 +116,7 @@ async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_app
         asked = await submit(node, world, step("pooled", "plain/a"))
         assert standing(node, asked.intent) == "deferred"
         form = CheckForm("plain/a", read.hex(), "row_count", passed=False)
-        await node.service.call(lambda: reports.checked(node.core, form))
+        await node.service.call(lambda: verifications.checked(node.core, form))
         await until(lambda: standing(node, asked.intent) == "refused")
         causes = decisions.answer(node.core, bytes.fromhex(asked.intent)).causes
         assert "observation_failed" in {cause.code for cause in causes}

@@ -31,9 +31,9 @@ from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import now
-from comity.protocol.envelope import decode_record
-from comity.protocol.execution import Observation
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, street
 from world import NORTH, SOUTH
 

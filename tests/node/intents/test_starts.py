@@ -27,10 +27,10 @@ from comity.node.client.forms import STARTED_TOGETHER_MAX
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.coalition import founding
 from comity.node.intents.work.sidecars import ITEMS_REPEATED
-from comity.protocol.editions import Edition
-from comity.protocol.envelope import decode_record
-from comity.protocol.identifiers import sha256
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.exchange.sidecar import decode_sidecar
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, inhabited
 from world import NORTH
 

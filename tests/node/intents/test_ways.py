@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.machines.gathering import certificate_records
+from comity.attestation.machines.records_for_ask import certificate_records
 from comity.node.client.forms import (
     ActuationForm,
     DiscardForm,
@@ -32,16 +32,16 @@ from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_st
 from comity.node.facts.answers import reason_of
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
+from comity.node.intents.drafting.execution_modes import _choice, ways_that_serve
 from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.intents.drafting.ways import _choice, ways_that_serve
-from comity.node.intents.work import actuations, reports, starts
+from comity.node.intents.work import actuations, starts, verifications
 from comity.node.signing.asking import StepWords, step_form
 from comity.node.views import node_state as views
-from comity.node.views.wrong_versions import own_wrong
-from comity.protocol.governance import Purpose
-from comity.protocol.identifiers import sha256
-from comity.protocol.ways import APART, WAYS, least_harmful_first, realm_of, way_in
+from comity.node.views.invalidated_versions import own_wrong
+from comity.protocol.bodies.governance import Purpose
+from comity.protocol.deciding.ways import APART, WAYS, least_harmful_first, realm_of, way_in
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 
@@ -88,8 +88,8 @@ def form(output: str, *inputs: str, run: str = "1", isolates: bool = True) -> St
     )
 
 
-def defaults(world: World, name: str) -> authorities.Defaults:
-    return authorities.Defaults("care", world[name].credentials["automation/apart"][1].id)
+def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
+    return credentials_and_tickets.Defaults("care", world[name].credentials["automation/apart"][1].id)
 
 
 async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
@@ -206,7 +206,9 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
     a = f"{NORTH}/plain/a"
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = credentials_and_tickets.Defaults(
+            "survival_study", world[NORTH].credentials["automation/main"][1].id
+        )
 
         async def staged(run: str) -> bytes:
             answer = await north.service.call(
@@ -257,9 +259,11 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: o
         north = nodes[NORTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
         failed = VerificationForm(apart.hex(), "failed")
-        await north.service.call(lambda: reports.verify_version(north.core, failed))
+        await north.service.call(lambda: verifications.verify_version(north.core, failed))
         await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
-        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = credentials_and_tickets.Defaults(
+            "survival_study", world[NORTH].credentials["automation/main"][1].id
+        )
         anew = await north.service.call(
             lambda: decisions.submit(north.core, form("plain/a", run="2"), production)
         )
@@ -287,7 +291,9 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: obj
     world = world_of(*SERVED)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = credentials_and_tickets.Defaults(
+            "survival_study", world[NORTH].credentials["automation/main"][1].id
+        )
         answer = await north.service.call(lambda: decisions.submit(north.core, form("plain/a"), production))
         intent = bytes.fromhex(answer.intent)
         await until(lambda: decisions.answer(north.core, intent).outcome == "execute")

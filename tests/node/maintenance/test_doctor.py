@@ -21,7 +21,7 @@ from api_calls import equip, released, submit_record
 from comity.node.api.socket_server import open_socket
 from comity.node.cli.app import app
 from comity.node.client import NodeClient
-from comity.node.client.observed import EVERYTHING, Observed
+from comity.node.client.audit_mode import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.home.config import read_config, write_config
@@ -33,7 +33,7 @@ from comity.node.maintenance.doctor_node import credentials, epoch, quorum
 from comity.node.signing.credentials import revoked
 from comity.node.signing.publications import owner_policy_record
 from comity.node.store.queries import Store
-from comity.protocol.editions import Edition
+from comity.protocol.deciding.editions import Edition
 from command_line import comity, problem_of
 from houses import found, hand_of, inhabited, make_member
 from manual_clock import ManualClock

@@ -13,7 +13,7 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certify, epoch_of
-from comity.node.coalition.successors import ballot_key_of, draft_successor
+from comity.node.coalition.next_epoch_drafts import ballot_key_of, draft_successor
 from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date, continued, keep_coalition

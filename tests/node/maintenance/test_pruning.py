@@ -17,8 +17,8 @@ from comity.node.maintenance.pruning import Plan, carry_out, open_store, plan
 from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
 from comity.node.views.uses import Period, uses
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Item, ItemClass
+from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.writing.envelope import SignedRecord
 from command_line import comity
 from houses import found, short_folder
 from nodes import still

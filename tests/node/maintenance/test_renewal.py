@@ -25,10 +25,10 @@ from comity.node.maintenance.lost_keys import replace_key
 from comity.node.run import read_home_contents
 from comity.node.signing.hand import credential_body, now
 from comity.node.store.queries import Store
-from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, assemble
+from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Credential, PublicKey
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, assemble
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_folder
 from world import FOUR, NORTH, SOUTH

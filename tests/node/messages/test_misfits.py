@@ -12,13 +12,13 @@ import pytest
 from comity.node.api import operations
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import case_of, draft
-from comity.node.messages.misfits import misfit
+from comity.node.messages.validation_errors import misfit
 from comity.node.signing.credentials import Wish, _body
-from comity.protocol.encoding import decode, encode
+from comity.protocol.bodies.execution import Content
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.execution import Content
+from comity.protocol.writing.encoding import decode, encode
 from nodes import still
 from world import NORTH, World, key
 

@@ -21,7 +21,7 @@ from comity.node.messages.sentences import (
     with_columns,
 )
 from comity.node.messages.terms import cause_form
-from comity.protocol.outcome import Cause
+from comity.protocol.bodies.outcome import Cause
 
 ROOT = Path(__file__).resolve().parents[3]
 

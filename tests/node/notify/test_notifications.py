@@ -35,8 +35,8 @@ from comity.node.notify.webhook import (
 )
 from comity.node.run import read_home_contents
 from comity.node.signing.asking import approval
-from comity.protocol.envelope import decode_record
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.envelope import decode_record
 from houses import DEADLINE_S, found, hand_of, inhabited
 from page_visits import CONTEXT, issue, pooled, with_page
 from proxies import proxy, secure, through

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from comity.node.facts.standings import standing_of
+from comity.node.facts.intent_status import standing_of
 from comity.node.intents.deciding import filing as steps
 from comity.node.notify.notifications import IntentChanges, situation, teller_from_here
 from comity.node.views.waiting_list import waiting

@@ -12,8 +12,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.page import decision_days
 from comity.node.page.decision_days import DecisionDays
 from comity.node.store.rows import DAY_S
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.outcome import Mode
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.writing.envelope import SignedRecord
 from nodes import running
 from stepping import step, submit
 from world import NORTH, World

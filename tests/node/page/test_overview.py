@@ -11,9 +11,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.page import overview
 from comity.node.page.overview import Overview
 from comity.node.store.rows import DAY_S
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Item, ItemClass, Start
-from comity.protocol.records import decode_body
+from comity.protocol.bodies.execution import Actuation, Item, ItemClass, Start
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.body_decoding import decode_body
 from nodes import still
 from stories import crossing, permit_of, released, share
 from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World

@@ -17,8 +17,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartForm
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.protocol.execution import Observation
-from comity.protocol.governance import Revocation
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import Revocation
 from command_line import comity
 from houses import RunningHouse, found, hand_of, inhabited
 from log_proofs import proof_against, stored

@@ -15,8 +15,8 @@ from playwright.sync_api import Page, Route
 from api_calls import equip, make, released, step, submit
 from browser import Browsers
 from comity.node.client import InputForm, OutputForm, ReleaseForm
-from comity.node.client.engine_types import engine_type
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.bodies.engine_media_types import engine_type
+from comity.protocol.exchange.sidecar import decode_sidecar
 from houses import found, inhabited
 from page_visits import enter, go, pair, with_page
 from world import NORTH, SOUTH

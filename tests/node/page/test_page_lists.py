@@ -15,7 +15,7 @@ from world import NORTH, SOUTH, policy_body
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 LIMITS = {
-    "facts.entitlements.APPROVALS_MAX": 0,
+    "facts.approvers.APPROVALS_MAX": 0,
     "page.views.DECIDED_MAX": 1,
     "page.views.WRONG_MAX": 0,
     "views.waiting_list.LISTED_MAX": 1,

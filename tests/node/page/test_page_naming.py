@@ -24,8 +24,8 @@ from comity.node.client import (
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import Wish, issued
-from comity.protocol.envelope import decode_record
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.envelope import decode_record
+from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from page_visits import CONTEXT, enter, issue, look_at, make_key, with_page
 from world import NORTH, RULES, policy_body

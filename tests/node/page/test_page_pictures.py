@@ -18,8 +18,8 @@ from browser import Browsers, Screen
 from comity.node.client import InputForm, OutputForm
 from comity.node.client.forms import ColumnNoteForm
 from comity.node.client.governance_forms import ReleaseForm
-from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.sidecar import decode_sidecar
+from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.exchange.sidecar import decode_sidecar
 from houses import found, inhabited
 from page_visits import approve, enter, four, go, look_at, officer, pooled, with_page
 from world import INSTITUTE, NORTH, SOUTH, policy_body

@@ -17,7 +17,7 @@ from comity.node.client import InputForm
 from comity.node.client.governance_forms import DeclineForm
 from comity.node.coalition import proposing
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from houses import DEADLINE_S, RunningHouse, card_of, hand_of, make_member, sign
 from next_epochs import EAST
 from page_visits import enter, go, look_at, pair, pooled

@@ -12,7 +12,7 @@ from playwright.sync_api import Page, Route
 from api_calls import submit_record
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
-from comity.protocol.governance import Revocation
+from comity.protocol.bodies.governance import Revocation
 from houses import RunningHouse, hand_of
 from page_visits import ask_for_pooled, enter, go, issue, look_at, make_key, officer, pair
 from world import NORTH, SOUTH

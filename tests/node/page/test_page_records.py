@@ -15,7 +15,7 @@ from playwright.sync_api import Page
 from browser import Browsers, Screen
 from comity.node.home.keystore import create_key
 from comity.node.page import views as page_views
-from comity.protocol.execution import CodeReference, Intent, Item, ItemClass, RunReference
+from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
 from houses import found, inhabited
 from page_visits import enter, go, import_key, with_page
 from world import NORTH

@@ -12,7 +12,7 @@ from api_calls import make, step, submit
 from audited import run
 from browser import Browsers
 from comity.node.home.keystore import create_key
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from page_visits import CONTEXT, approve, ask_for_pooled, enter, issue, look_at, officer, pair, pooled
 from world import NORTH, SOUTH
 

@@ -20,14 +20,14 @@ from accessibility import faults
 from api_calls import approver, equip, submit_record
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.agents.looks import FRESH_S
+from comity.node.agents.result_rows import FRESH_S
 from comity.node.client import NodeError, ReleaseForm
 from comity.node.client.look_forms import LOOKED
 from comity.node.home.keystore import create_key
 from comity.node.signing.credentials import Wish, issued
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Observation
-from comity.protocol.governance import AssetRule, ColumnClass, Release, Revocation
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
+from comity.protocol.writing.envelope import SignedRecord
 from command_line import Said
 from command_line import comity as typed
 from houses import RunningHouse, found, hand_of, inhabited

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Page
 
 from browser import Browsers
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.writing.spelling import asset_spelled
 from houses import found, inhabited
 from page_visits import enter, with_page
 from world import NORTH, SOUTH

@@ -32,8 +32,8 @@ from comity.node.client import (
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import revoked
-from comity.protocol.execution import Vote
-from comity.protocol.outcome import Cause, union
+from comity.protocol.bodies.execution import Vote
+from comity.protocol.bodies.outcome import Cause, union
 from houses import RunningHouse, hand_of
 from page_visits import (
     approve,

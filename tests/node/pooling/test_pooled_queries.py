@@ -11,11 +11,11 @@ import command_line
 from comity.node.client import NodeError, ReleaseForm, pool_client
 from comity.node.client.pool_forms import CollectForm, QuestionForm
 from comity.node.pooling import asking
-from comity.protocol.execution import Actuation
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.pooling.figures import PADDED_SIZE
 from comity.protocol.pooling.files import FiguresFile, read_proof
 from comity.protocol.pooling.records import Question
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
 from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
 from scripted import copy
 from studies import INSTITUTE, NORTH, SOUTH, eventually, studies

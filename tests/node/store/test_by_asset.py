@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import sign_record
 from comity.node.client.selections import Selection
-from comity.node.core.crossed import key_of
+from comity.node.core.crossings import key_of
 from comity.node.run import sqlite_store
 from comity.node.store import notes
 from comity.node.store.queries import Store
@@ -27,10 +27,10 @@ from comity.node.telemetry.systemd import Readiness
 from comity.node.views import lists
 from comity.node.views.uses import Period, uses
 from comity.node.views.why import why
-from comity.protocol.encoding import pack
+from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.errors import StoreError
-from comity.protocol.execution import Item, ItemClass
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.encoding import pack
+from comity.protocol.writing.identifiers import sha256
 from houses import short_folder
 from memory_store import MemoryStore
 from nodes import still
@@ -112,8 +112,8 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
 def test_nothing_is_forgotten_behind_newer_intents(
     store: Store, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.views.listings.LOOKED_AT_MAX", 3)
-    monkeypatch.setattr("comity.node.views.listings.LISTED_MAX", 2)
+    monkeypatch.setattr("comity.node.views.paging.LOOKED_AT_MAX", 3)
+    monkeypatch.setattr("comity.node.views.paging.LISTED_MAX", 2)
     north, core = work.world[NORTH], still(work.world, NORTH, store)
 
     def for_days(days: str, at: int) -> Any:

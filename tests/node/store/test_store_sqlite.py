@@ -24,9 +24,9 @@ from comity.node.store.database import BUSY_MS_MAX
 from comity.node.store.queries import Store
 from comity.node.store.rows import Cursor, Head, IntentRow, Observation, RunRow, Withheld, withheld_of
 from comity.node.store.tables import SCHEMA
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import StoreError
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from older_stores import make_older
 from said import COALITION, say

@@ -18,7 +18,7 @@ import trio
 
 from api_calls import solo, step, submit
 from comity import __version__
-from comity.node.core.answering import answer_peer
+from comity.node.core.peer_requests import answer_peer
 from comity.node.home.config import LogFormat
 from comity.node.telemetry.log_catalogue import EVENTS
 from comity.node.telemetry.log_lines import (
@@ -36,8 +36,8 @@ from comity.node.telemetry.log_lines import (
 )
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
-from comity.protocol.execution import Ask
-from comity.protocol.frames import AskFrame, encode_frame
+from comity.protocol.bodies.execution import Ask
+from comity.protocol.exchange.frames import AskFrame, encode_frame
 from command_line import comity
 from houses import make_member
 from nodes import RunningNode, TrioClock

@@ -18,7 +18,7 @@ from comity.node.telemetry.metrics import LABEL_VALUES_MAX, Metrics, Tally
 from comity.node.telemetry.metrics_catalogue import GROUPS, METRICS
 from comity.node.telemetry.watched_transport import kind_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.frames import (
+from comity.protocol.exchange.frames import (
     AskFrame,
     CosignFrame,
     FeedFrame,

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.facts.entitlements import held_by
+from comity.node.facts.approvers import held_by
 from comity.node.views.credential_ends import credential_ends
 from comity.node.views.node_state import credentials
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.records import decode_body
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
 from nodes import still
 from world import FOUR, NORTH, START, World
 

@@ -14,12 +14,12 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.views import listings, lists
-from comity.node.views.listings import LISTED_MAX, Filter, page_of_records
-from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Refusal
-from comity.protocol.governance import AssetRule, Revocation
-from comity.protocol.identifiers import sha256
+from comity.node.views import lists, paging
+from comity.node.views.paging import LISTED_MAX, Filter, page_of_records
+from comity.protocol.bodies.execution import Refusal
+from comity.protocol.bodies.governance import AssetRule, Revocation
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse
 from next_epochs import successor
@@ -152,7 +152,7 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
     entries: Callable[[CoalitionCore, Selection], Listed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first page goes further back for a member that published nothing for long."""
-    monkeypatch.setattr(listings, "LISTED_MAX", 20)
+    monkeypatch.setattr(paging, "LISTED_MAX", 20)
     world = World(FOUR)
     core = still(world, NORTH)
 

@@ -18,12 +18,12 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import OutgoingAsk
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
-from comity.protocol.encoding import encode
-from comity.protocol.governance import AssetRule, ColumnClass, Policy, Release
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Release
 from comity.protocol.limits import INT_MAX
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import sha256
 from nodes import still
 from stories import released
 from world import NORTH, RULES, SOUTH, START, World, policy_body

@@ -29,7 +29,7 @@ from comity.node.client import (
 )
 from comity.node.core.core import REFUSALS_MAX
 from comity.node.messages.sentences import TO_RECOGNISE
-from comity.protocol.identifiers import sha256
+from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse, found, inhabited
 from world import NORTH, SOUTH, policy_body

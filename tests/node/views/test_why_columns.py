@@ -8,7 +8,7 @@ import trio
 
 from api_calls import make, solo, step, submit
 from comity.attestation.policy.lint import PolicyNames, lint
-from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from houses import RunningHouse
 from world import policy_body

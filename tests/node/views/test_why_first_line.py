@@ -11,7 +11,7 @@ import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
 from comity.node.client import ColumnNoteForm, NodeClient, OutputForm, RefusalForm, StartForm
-from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from houses import RunningHouse
 from world import NORTH, policy_body

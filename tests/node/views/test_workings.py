@@ -22,14 +22,14 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work.actuations import actuate
 from comity.node.intents.work.starts import start
+from comity.node.views import evaluation_traces as workings
 from comity.node.views import node_state as views
-from comity.node.views import vote_workings as workings
-from comity.protocol.editions import Edition
-from comity.protocol.execution import Vote
-from comity.protocol.identifiers import sha256
+from comity.protocol.bodies.execution import Vote
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
@@ -59,7 +59,7 @@ async def decided(node: RunningNode, world: World, output: str, *inputs: str, **
         **changes,
     )
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = authorities.Defaults("care", credential)
+    defaults = credentials_and_tickets.Defaults("care", credential)
     answer = await node.service.call(partial(decisions.submit, node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 

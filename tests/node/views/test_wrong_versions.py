@@ -9,12 +9,12 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.forms import CheckForm
-from comity.node.intents.work import reports
+from comity.node.intents.work import verifications
 from comity.node.notify.notifications import IntentChanges, situation
-from comity.node.views import version_reports, wrong_versions
+from comity.node.views import invalidated_versions, version_reports
+from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.node.views.why import why
-from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Observation
+from comity.protocol.bodies.execution import Observation
 from nodes import RunningNode, running, until
 from versions_made import make
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, World
@@ -81,7 +81,7 @@ async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump: obje
         a = await make(north, world, "plain/a")
         assert why(north.core, A)["wrong"] is None
         form = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: reports.checked(north.core, form))
+        await north.service.call(lambda: verifications.checked(north.core, form))
         told = why(north.core, A)["wrong"]
         assert (told["state"], told["causes"][0]["message"]) == (
             "barred",
@@ -115,13 +115,13 @@ async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(au
         assert own_wrong(north.core) == []
         own = await mark(north, a)
         assert [each.state for each in own_wrong(north.core)] == ["marked"]
-        await north.service.call(lambda: reports.withdraw(north.core, own))
+        await north.service.call(lambda: verifications.withdraw(north.core, own))
         assert own_wrong(north.core) == []
 
 
 async def test_who_has_no_say_hides_no_mark(autojump: object, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by speaking against the mark, nor by more marks than anybody looks at."""
-    monkeypatch.setattr(wrong_versions, "LOOKED_AT_MAX", 4)
+    monkeypatch.setattr(invalidated_versions, "LOOKED_AT_MAX", 4)
     world = World(FOUR)
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -144,7 +144,7 @@ async def test_praise_pushes_out_nothing_that_counts(
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
         form = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: reports.checked(north.core, form))
+        await north.service.call(lambda: verifications.checked(north.core, form))
         for later in (1, 2, 3):
             await mark(north, a, "passed", later)
         assert why(north.core, A)["wrong"]["state"] == "barred"

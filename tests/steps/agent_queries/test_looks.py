@@ -12,7 +12,7 @@ import pytest
 
 from comity.node.client.look_forms import Look, LookPart, Stored
 from comity.node.client.runner_forms import Done, RunnerSettings
-from comity.steps.agent_queries.looks import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, looked
+from comity.steps.agent_queries.result_rows import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, looked
 from comity.steps.tables.arrow import pa, pq
 from comity.steps.tables.formats import MEDIA_TYPES
 

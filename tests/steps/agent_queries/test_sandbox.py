@@ -15,14 +15,14 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from comity.steps.agent_queries.confinement import _SYSTEM_CALLS
 from comity.steps.agent_queries.sandbox import Sandbox
 from comity.steps.agent_queries.statement import sources
-from comity.steps.agent_queries.walls import _SYSTEM_CALLS
 
 TAKEN_OVER = """
 import json, os, resource, socket, subprocess, sys, threading
 from pathlib import Path
-from comity.steps.agent_queries.walls import confine
+from comity.steps.agent_queries.confinement import confine
 
 place = Path(sys.argv[1])
 walls = confine(place / "tables", place / "work", 300 * 2**20, 60)

@@ -23,9 +23,9 @@ import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.engine_types import is_in_engine
-from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.subjects.subject_index import keyed
+from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.dbt import relation_content
 from comity.steps.dbt.held_models import BuiltRelation, HeldModels
 from comity.steps.dbt.narrowing import narrow

@@ -16,11 +16,11 @@ import pyarrow.csv
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.subject_index import Subjects, index_of, subject_text
 from comity.node.client.value_forms import PermitValues
 from comity.node.home.data_keys import derived_key, make_secret
 from comity.node.home.home import Home
 from comity.node.home.subject_indexes import listed, search
+from comity.node.subjects.subject_index import Subjects, index_of, subject_text
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.restriction import restricted

@@ -18,8 +18,8 @@ import sqlalchemy
 import comity
 from comity.node.client import TermForm
 from comity.steps.engines.connections import opened
-from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.step_written_tables import Before, look_after
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
 from publishing import KEY, only, pseudonyms, refusal, written

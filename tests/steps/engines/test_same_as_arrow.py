@@ -13,14 +13,14 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.earlier_values import Earlier, Replaced
-from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.protocol.column_classes import column_key
-from comity.protocol.spelling import column_spelled
+from comity.node.subjects.subject_index import keyed
+from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.deciding.replaced_values import Earlier, Replaced
+from comity.protocol.writing.spelling import column_spelled
 from comity.steps.engines.connections import connected, opened
-from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.restricting import narrowed
+from comity.steps.engines.step_written_tables import Before, look_after
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published

@@ -10,7 +10,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.adapters.other import Other
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.looking import Before, look_after
+from comity.steps.engines.step_written_tables import Before, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from warehouse_clinic import PATIENTS, materialize, running_clinic

@@ -13,8 +13,8 @@ import pytest
 import made_evidence
 from comity.attestation.evidence.verdict import Given
 from comity.attestation.evidence.verifying import verify
+from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX
 from comity.protocol.errors import ConfigError
-from comity.protocol.evidence import QUOTED_BYTES_MAX
 from comity.steps.evidence import devices
 from comity.steps.evidence.devices import KernelReports, Program, device_of
 from comity.steps.evidence.tpm import Tpm

@@ -19,7 +19,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.protocol.governance import Policy
+from comity.protocol.bodies.governance import Policy
 from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import problem_of

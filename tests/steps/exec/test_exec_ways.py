@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from api_calls import equip, solo
-from comity.protocol.envelope import decode_record
-from comity.protocol.governance import Purpose
-from comity.protocol.ways import APART, WAYS
+from comity.protocol.bodies.governance import Purpose
+from comity.protocol.deciding.ways import APART, WAYS
+from comity.protocol.writing.envelope import decode_record
 from comity.steps.storage.unpromoted import SAMPLE_ROWS_MAX
 from exec_runs import Bench, Done
 from houses import RunningHouse, environment

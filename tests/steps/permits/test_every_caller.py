@@ -16,13 +16,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
-from comity.protocol.column_classes import column_key, key_in_policy
-from comity.protocol.value_obligations import text_in_term
+from comity.protocol.deciding.column_classes import column_key, key_in_policy
+from comity.protocol.deciding.value_obligations import text_in_term
 from comity.steps.agent_queries.extracts import permitted_part
 from comity.steps.dbt.held_models import BuiltRelation
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.names import allowed_names, any_case
+from comity.steps.permits.column_names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.stored_table import within_permit

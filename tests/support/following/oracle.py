@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
-from comity.protocol.sidecar import salt_in
+from comity.protocol.exchange.sidecar import salt_in
 
 PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
 PEOPLE = range(6)

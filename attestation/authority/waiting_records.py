@@ -1,0 +1,78 @@
+"""Records that wait for the record that vouches for their keys.
+
+These records are not verified yet, so a source could send anything. Each source therefore has limits of its own, in
+records and in bytes, and cannot use up those of another source.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, TypeAlias
+
+from comity.protocol.writing.envelope import Signature, SignedRecord
+
+PARKED_MAX: Final = 512
+"""Waiting records of one source. Beyond this, the oldest is dropped; it is pulled again with its authority."""
+PARKED_BYTES_MAX: Final = 4 * 1_048_576
+"""Bytes of the waiting records of one source: one answer of a peer."""
+SOURCES_MAX: Final = 256
+"""Sources with records that wait: more than there are members with a node each."""
+
+_Copy: TypeAlias = tuple[bytes, tuple[Signature, ...], bool]
+"""Id, signatures, and whether the body is absent. Copies with one id can differ in the other two, and a bad copy must
+not replace a good one."""
+
+
+class WaitingRecords:
+    """The records that wait, by source and by the authority that they wait for."""
+
+    def __init__(self) -> None:
+        self._sources: OrderedDict[str, OrderedDict[_Copy, tuple[SignedRecord, bytes]]] = OrderedDict()
+        self._bytes: dict[str, int] = {}
+
+    def park(self, record: SignedRecord, source: str, wanted: bytes) -> None:
+        """Let a record wait for an authority."""
+        share = self._sources.setdefault(source, OrderedDict())
+        copy = _copy(record)
+        if copy in share:
+            return
+        share[copy] = (record, wanted)
+        self._bytes[source] = self._bytes.get(source, 0) + _size(record)
+        while len(share) > PARKED_MAX or self._bytes[source] > PARKED_BYTES_MAX:
+            _, (oldest, _) = share.popitem(last=False)
+            self._bytes[source] -= _size(oldest)
+        while len(self._sources) > SOURCES_MAX:
+            forgotten, _ = self._sources.popitem(last=False)
+            del self._bytes[forgotten]
+
+    def unpark(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
+        """Remove the records that waited for an authority, and return them with their sources."""
+        found: list[tuple[SignedRecord, str]] = []
+        for source, share in self._sources.items():
+            for copy in [c for c, (_, wanted) in share.items() if wanted == authority]:
+                record, _ = share.pop(copy)
+                self._bytes[source] -= _size(record)
+                found.append((record, source))
+        return sorted(found, key=lambda pair: (pair[0].id, pair[1]))
+
+    def wanted(self) -> tuple[bytes, ...]:
+        """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""
+        turns = [
+            list(OrderedDict.fromkeys(wanted for _, wanted in share.values()))
+            for share in self._sources.values()
+        ]
+        longest = max(map(len, turns), default=0)
+        ordered = (turn[i] for i in range(longest) for turn in turns if i < len(turn))
+        return tuple(OrderedDict.fromkeys(ordered))
+
+
+def _copy(record: SignedRecord) -> _Copy:
+    return record.id, record.signatures, record.body_bytes is None
+
+
+def _size(record: SignedRecord) -> int:
+    return (
+        len(record.header_bytes)
+        + len(record.body_bytes or b"")
+        + sum(len(s.value) for s in record.signatures)
+    )

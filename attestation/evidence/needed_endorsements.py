@@ -1,0 +1,65 @@
+"""Which of many endorsements one piece of evidence needs. The requester chooses, and no judgement depends on how."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
+
+from comity.attestation.evidence import azure, snp, tdx_collateral
+from comity.attestation.evidence.certificates import (
+    Certificate,
+    Pool,
+    Signed,
+    certificates_in,
+    name_text,
+    read_file,
+)
+from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Quoted
+from comity.protocol.errors import DecodeError
+from comity.protocol.writing.encoding import decode
+
+
+def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
+    """The places of the files that bring the evidence something which no earlier file has. The newest come first."""
+    quoted = Quoted(b"")
+    with suppress(DecodeError):
+        quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
+    report = azure.snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
+    issuers = _issuers(quoted, files) if kind == "tpm2" else None
+    own = b"".join(each.der for each in certificates_in(report[report.find(b"-----BEGIN") :]))
+
+    def serves(document: Signed) -> bool:
+        if issuers is not None:
+            return (
+                name_text(document.subject if isinstance(document, Certificate) else document.issuer)
+                in issuers
+            )
+        return (
+            not isinstance(document, Certificate)
+            or snp.CHIP not in document.extensions
+            or snp.is_of_chip(document, report)
+        )
+
+    brought: set[Hashable] = set()
+    places: list[int] = []
+    for place, file in enumerate(files):
+        parts, statements = tdx_collateral.unpack((file,))
+        signed = filter(serves, (each for part in parts for each in read_file(part)))
+        contents = (each.content for each in statements)
+        brings: set[Hashable] = {
+            each.der if isinstance(each, Certificate) else each.issuer for each in signed
+        }
+        brings |= {(each.id, each.fmspc) for each in contents if each.fmspc.lower() in own.hex()}
+        if brings - brought:
+            brought |= brings
+            places.append(place)
+    return places
+
+
+def _issuers(quoted: Quoted, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
+    """The names of all authorities above a TPM's own certificates."""
+    names = {name_text(each.issuer) for each in Pool(quoted.certificates).certificates}
+    given = Pool(files).certificates
+    while more := {name_text(each.issuer) for each in given if name_text(each.subject) in names} - names:
+        names.update(more)
+    return names

@@ -1,0 +1,342 @@
+"""The consequences of a version that was found wrong: its writer takes it back, and versions made from it are marked.
+
+This machine does no IO, like the other machines. The same records count against a version as against an input
+(`comity.attestation.judgement.adverse`), so a node acts only on records that voters would weigh, too. The order in
+which records arrive does not matter: the consequences follow from the records that are held.
+
+Spec: docs/spec/lineage.md section 5.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.findings import short
+from comity.attestation.judgement.adverse import (
+    ANCESTOR_FAILED,
+    OUT_OF_DATE,
+    Adverse,
+    is_out_of_date,
+    says_out_of_date,
+    weigh_adverse,
+)
+from comity.attestation.judgement.claims import read_version
+from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.voter import adverse_to
+from comity.protocol.bodies.execution import Actuation, Intent, Metering, Observation
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Obligation, Parameter
+from comity.protocol.deciding.value_obligations import LISTS, VALUE_OBLIGATIONS
+from comity.protocol.deciding.ways import APART
+from comity.protocol.errors import DecodeError
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
+
+Made: TypeAlias = VerifiedRecord[Actuation]
+
+FAILED: Final = "verification_failed"
+"""The code of the finding on which a writer takes back its own version."""
+VERSIONS_BACK_MAX: Final = 64
+"""The most versions that one slot goes back. Each of them was promoted and then found wrong."""
+MARKS_MAX: Final = 8
+"""The most marks that a node writes for one version.
+
+A member may report an input and withdraw the report again and again. Without this limit, others would have to write as
+many records for each version that was made from the input."""
+
+
+class Soundness(enum.IntEnum):
+    """The state of a version, as it bears on the versions that were made from it. The worst input counts."""
+
+    SOUND = 0
+    WRONG = 1
+    OUT_OF_DATE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class SpokenAgainst:
+    """The findings against one version, weighed as this node would weigh them as a voter.
+
+    Attributes:
+        codes: the codes of the findings against the version, and the reason if it was struck.
+        marked: an input of the version was found wrong.
+    """
+
+    codes: frozenset[str] = frozenset()
+    marked: bool = False
+
+    @property
+    def reaches_on(self) -> bool:
+        """Whether versions that were made from this version are to be marked."""
+        return bool(self.codes) or self.marked
+
+
+def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
+    """The findings against a version that count now; None if they cannot be weighed yet.
+
+    They cannot be weighed until the taxonomy and policies of the epoch have arrived.
+    """
+    found = weighed(holdings, made, now)
+    if found is None:
+        return None
+    codes = {finding.cause.code for finding in found.against.get(made.id, ())}
+    if made.id in found.struck:
+        codes.add(found.struck[made.id])
+    return SpokenAgainst(frozenset(codes), made.id in found.marked)
+
+
+def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
+    """Whether a withdrawal has reached a version."""
+    is_said = any(says_out_of_date(each.body) for each in holdings.adverse_about({version}))
+    made = holdings.get(version, Actuation) if is_said else None
+    found = weighed(holdings, made, now) if made is not None else None
+    return found is not None and is_out_of_date(found, version)
+
+
+def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
+    """The adverse records that count against a version now; None if they cannot be weighed yet.
+
+    The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
+    """
+    governance = holdings.governance()
+    if governance is None:
+        return None
+    candidates, links = adverse_to({made.id}, holdings)
+    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
+    whole = (*candidates.values(), *holdings.slot_rivals(made))
+    return weigh_adverse(whole, made, None, {made.id: made}, {}, speakers, now)
+
+
+# The newest version that stands
+
+
+def taken_back(holdings: Holdings, made: AnyRecord) -> frozenset[str]:
+    """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
+    said = holdings.adverse_about({made.id})
+    return frozenset(
+        r.header.outcome
+        for r in said
+        if r.header.kind == "actuation" and r.member == made.member and r.header.outcome
+    )
+
+
+def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
+    """The version of a slot that counts as its newest.
+
+    This is the version that was made last. If it was rolled back, it is the newest earlier version that was not taken
+    back.
+
+    Args:
+        newest: the promoted actuation of the highest generation.
+
+    Returns None if all versions were taken back, or the earlier version is not held.
+    """
+    # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
+    made = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
+    if made is None or "rolled_back" not in taken_back(holdings, made):
+        return newest
+    return next(
+        (before.id for before in versions_before(holdings, made) if not taken_back(holdings, before)), None
+    )
+
+
+def versions_before(holdings: Holdings, made: Made) -> Iterator[Made]:
+    """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
+
+    A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
+    """
+    realm = made.header.realm
+    for _ in range(VERSIONS_BACK_MAX):
+        found = holdings.get(made.body.previous, Actuation)
+        if found is None:
+            return
+        made = found
+        if made.header.realm == realm:
+            yield made
+
+
+# What is to be said
+
+
+def take_back(
+    holdings: Holdings,
+    author: Author,
+    made: Made,
+    now: int,
+    *,
+    is_newest: bool,
+    is_cleared: Callable[[Made], bool],
+) -> SignedRecord | None:
+    """Take back this organization's own version if a verification that counts has failed.
+
+    The newest version of a slot is rolled back if the work is reversible, and an earlier version is cleared and has no
+    more than the permit of this one allows. Otherwise the version is quarantined.
+
+    Args:
+        is_newest: whether the version counts as the newest of its slot.
+        is_cleared: whether the node clears an earlier version for a rollback.
+
+    Returns the record that takes the version back; None if there is nothing to take back.
+    """
+    if made.member != author.member or made.header.outcome != "promoted" or taken_back(holdings, made):
+        return None
+    wrong = against(holdings, made, now)
+    if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
+        return None
+    outcome: Literal["rolled_back", "quarantined"] = "quarantined"
+    if is_newest and _can_be_put_back(holdings, made, is_cleared):
+        outcome = "rolled_back"
+    body = msgspec.structs.replace(
+        made.body, salt=NO_SALT, metering=Metering(authority=made.body.metering.authority)
+    )
+    header = made.header
+    try:
+        return author.write(
+            "actuation",
+            body,
+            now,
+            subject=(made.id,),
+            outcome=outcome,
+            realm=header.realm,
+            governance=header.governance,
+        )
+    except DecodeError:
+        # The header is full of the owners' obligations, and the version's id does not fit. The failed verification
+        # blocks the version anyway.
+        return None
+
+
+def _can_be_put_back(holdings: Holdings, made: Made, is_cleared: Callable[[Made], bool]) -> bool:
+    """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
+
+    Versions in one of the realms `APART` replace no earlier version.
+    """
+    permitted = read_version(made.body, holdings.get)
+    if made.header.realm in APART or permitted is None or not permitted.group.reversible:
+        return False
+    withheld = set(permitted.columns_withheld(holdings.get))
+    for before in versions_before(holdings, made):
+        if not taken_back(holdings, before):
+            return is_cleared(before) and _is_held_to(before, made, withheld)
+    return False
+
+
+def _is_held_to(before: Made, made: Made, withheld: set[str]) -> bool:
+    """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
+    kept, wanted = (
+        state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
+    )
+    if not all(any(is_as_strict(one, other) for one in kept) for other in wanted):
+        return False
+    return withheld.isdisjoint(before.body.content.columns)
+
+
+def is_as_strict(one: Obligation, other: Obligation) -> bool:
+    """Whether an obligation leaves out all that another one leaves out. A larger number leaves out more."""
+    if one.code != other.code or one.parameters.keys() != other.parameters.keys():
+        return False
+    if one.code in VALUE_OBLIGATIONS:
+        # An earlier version may have rows of people who are in the list by now.
+        return one == other and one.code not in LISTS
+    pairs = ((one.parameters[name], value) for name, value in other.parameters.items())
+    return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
+
+
+def mark(
+    holdings: Holdings,
+    author: Author,
+    made: Made,
+    now: int,
+    origins: Iterable[tuple[Soundness, bytes]] = (),
+    *,
+    knows_origins: bool = True,
+) -> tuple[SignedRecord, ...]:
+    """Mark a version because of its inputs, or take this node's marks back.
+
+    An organization marks versions that it made or owns in part.
+
+    - If an input was found wrong and no member's mark counts yet, the node writes a mark.
+    - If an input is out of date and the version is not yet, the node writes a mark with that cause.
+    - If every input is held, the node takes back those of its marks whose cause has ended. After `MARKS_MAX` marks the
+      last mark stays.
+
+    Args:
+        origins: the origins of the crossings into the version, with what the writer knows of the data behind them.
+        knows_origins: whether the writer holds all versions behind the crossings.
+    """
+    state = made.header.governance
+    if made.header.outcome != "promoted" or state is None:
+        return ()
+    if author.member not in {made.member, *state.owners}:
+        return ()
+    marks = _marks_by(holdings, author, made.id)
+    own = [r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))]
+    inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
+    worst, wrong = max(inputs, key=lambda pair: pair[0], default=(Soundness.SOUND, b""))
+    ended = [each for each in own if _cause_of(each) > worst]
+    may_end = knows_origins and len(marks) < MARKS_MAX
+    if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
+        return ()
+    back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
+    said = [author.write("revocation", back, now, subject=(each.id,)) for each in ended]
+    if worst and worst not in map(_cause_of, own) and (found := against(holdings, made, now)) is not None:
+        # Without a number, the mark could be the same record as one that was taken back in the same second.
+        cause: dict[str, Parameter] = (
+            {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
+        )
+        if not (OUT_OF_DATE in found.codes if cause else found.marked):
+            body = Observation(NO_SALT, ANCESTOR_FAILED, parameters={"input": short(wrong), **cause})
+            realm = made.header.realm
+            said.append(
+                author.write("observation", body, now, subject=(made.id,), outcome="disputed", realm=realm)
+            )
+    return tuple(said)
+
+
+def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
+    """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
+    found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
+    said = holdings.get_all(found.ids if found is not None else (), Observation)
+    marks = (r for r in said if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
+    return max(map(_cause_of, marks), default=Soundness.SOUND)
+
+
+def _cause_of(observation: AnyRecord) -> Soundness:
+    return Soundness.OUT_OF_DATE if says_out_of_date(observation.body) else Soundness.WRONG
+
+
+def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:
+    """The state of a version now."""
+    return (
+        Soundness.OUT_OF_DATE
+        if out_of_date(holdings, made, now)
+        else Soundness(is_wrong(holdings, made, now))
+    )
+
+
+def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
+    """Whether versions that were made from this version are to be marked now."""
+    # Most inputs have no adverse records, and need not be read again for this.
+    if not holdings.adverse_about({made}):
+        return False
+    record = holdings.get(made, Actuation)
+    if record is None:
+        return False
+    found = against(holdings, record, now)
+    return found is not None and found.reaches_on
+
+
+def _marks_by(holdings: Holdings, author: Author, made: bytes) -> list[VerifiedRecord[Observation]]:
+    """The marks of a version that this node signed, including marks that it has taken back."""
+    return [
+        r
+        for r in only(Observation, holdings.adverse_about({made}))
+        if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED
+    ]

@@ -1,0 +1,301 @@
+"""Finds entries of a policy for assets, columns, purposes and releases that can never apply, and misspelt classes.
+
+The first entry whose pattern matches an asset applies to it. An entry is doubtful if it matches no member's asset, or
+if earlier entries with another content match all its assets. An entry for assets that do not exist yet is valid.
+
+Spec: docs/spec/policy.md section 7.
+"""
+
+from __future__ import annotations
+
+import difflib
+import heapq
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from comity.attestation.policy.cedar_errors import nearest
+from comity.attestation.policy.engine import classes_above
+from comity.attestation.policy.lint import names_in_rules
+from comity.attestation.policy.releases import EVERYBODY, class_within
+from comity.protocol.bodies.governance import AssetRule, Policy
+
+Key: TypeAlias = tuple[str | int, ...]
+
+_NEAR: Final = 0.75
+"""How alike a column's name and a misspelling of it are, by difflib's ratio."""
+_NAMED_MAX: Final = 12
+"""Names that a hint lists if none is near."""
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """One statement of a policy that has no effect.
+
+    Attributes:
+        key: the place of the statement in the policy, e.g. `("assets", 0, "pattern")`.
+        hint: a suggested correction.
+    """
+
+    key: Key
+    code: str
+    message: str
+    hint: str = ""
+
+
+def classification_doubts(
+    policy: Policy, namespaces: Collection[str] | None = None, others: Iterable[Policy] = ()
+) -> list[Doubt]:
+    """Entries of a policy that can never apply, in their order, and classes that are probably misspelt.
+
+    Args:
+        namespaces: the domains in which members write assets; None if the members are not known.
+        others: the other policies of the same epoch.
+    """
+    known = None if namespaces is None else frozenset(namespaces)
+    earlier, doubts = _Earlier(), list[Doubt]()
+    for index, rule in enumerate(policy.assets):
+        doubt = _unwritten(index, rule.pattern, known) or _behind(index, earlier, rule, known)
+        earlier.add(index, rule)
+        if doubt is not None:
+            doubts.append(doubt)
+        doubts += _columns(index, rule)
+    others = tuple(others)
+    return [*doubts, *_classes(policy, others), *_purposes(policy, others), *_releases(policy, others)]
+
+
+# Patterns
+
+
+def _unwritten(index: int, pattern: str, namespaces: frozenset[str] | None) -> Doubt | None:
+    """A pattern that matches no asset of any member."""
+    domain, slash, path = pattern.partition("/")
+    dotted = "." in domain
+    hint = ""
+    if domain == "*" or (dotted if namespaces is None else domain in namespaces):
+        if slash:
+            return None
+        message = f"{pattern} matches no asset: a pattern has a path behind the member's domain"
+        hint = f"{domain}/**"
+    elif namespaces is None:
+        message = f"{pattern} begins with {domain}, which does not look like a member's domain"
+        if not slash:
+            message = (
+                f"{pattern} matches no asset: a pattern begins with a member's domain, or with * for any"
+            )
+        hint = f"*/{pattern}"
+    else:
+        message = f"{pattern} matches no member's asset"
+        near = nearest(domain, sorted(namespaces)).removesuffix("?") if slash or dotted else ""
+        if near:
+            hint = f"{near}/{path or '**'}"
+        elif not dotted:
+            hint = f"*/{pattern}"
+    said = f"did you mean {hint}?" if hint else f"members write in {_listed(sorted(namespaces or ()))}"
+    return Doubt(("assets", index, "pattern"), "pattern_unmatched", message, said)
+
+
+def _behind(
+    index: int, earlier: _Earlier, rule: AssetRule, namespaces: frozenset[str] | None
+) -> Doubt | None:
+    """A pattern behind others that match all its assets, if their entries have another content."""
+    domain, _, path = rule.pattern.partition("/")
+    found = next((each for each in earlier.of(domain, "*") if _covers(_path(each), path)), None)
+    holding = [found] if found is not None else []
+    if not holding and domain == "*":
+        holding = _wider_for_each(earlier, sorted(namespaces or ()), path)
+    if all(_said(each) == _said(rule) for each in holding):
+        return None
+    before = " and ".join(each.pattern for each in holding)
+    stands = "stands" if len(holding) == 1 else "stand"
+    # The entry would apply to the assets of a member that joins later.
+    applies = "never applies" if found is not None else "applies to no member's asset"
+    message = f"{rule.pattern} {applies}: {before} {stands} before it, for the same assets"
+    same = holding[0].pattern == rule.pattern
+    hint = "keep one of the two entries" if same else f"put the entry of {rule.pattern} first"
+    return Doubt(("assets", index, "pattern"), "pattern_behind", message, hint)
+
+
+def _wider_for_each(earlier: _Earlier, domains: Iterable[str], path: str) -> list[AssetRule]:
+    """For each domain, the earlier entry that applies to a path, by a wider path. Empty if a domain has no such entry.
+
+    Entries with an equal path are left out, because they are not a mistake: the later entry is for members that join
+    later.
+    """
+    holding: list[AssetRule] = []
+    for domain in domains:
+        wider = (each for each in earlier.of(domain) if _path(each) != path and _covers(_path(each), path))
+        found = next(wider, None)
+        if found is None:
+            return []
+        holding.append(found)
+    return holding
+
+
+class _Earlier:
+    """The entries before the current one, by the domain that their patterns begin with."""
+
+    def __init__(self) -> None:
+        self._by_domain: dict[str, list[tuple[int, AssetRule]]] = {}
+
+    def add(self, index: int, rule: AssetRule) -> None:
+        self._by_domain.setdefault(rule.pattern.partition("/")[0], []).append((index, rule))
+
+    def of(self, *domains: str) -> Iterator[AssetRule]:
+        """The entries of some domains, in the order of the policy."""
+        found = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
+        return (rule for _, rule in heapq.merge(*found, key=lambda pair: pair[0]))
+
+
+def _path(rule: AssetRule) -> str:
+    return rule.pattern.partition("/")[2]
+
+
+def _covers(wider: str, path: str) -> bool:
+    """Whether a pattern's path matches all that another one matches. Wildcards are only at the end of either."""
+    if wider.endswith("**"):
+        return path.startswith(wider[:-2])
+    if wider.endswith("*"):
+        return path.rpartition("/")[0] == wider.rpartition("/")[0] and not path.endswith("**")
+    return wider == path
+
+
+def _said(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
+    """The content of an entry: the data class, the column that partitions the rows, and the classes of the columns."""
+    return rule.data_class, rule.rows_by, {each.name: each.column_class for each in rule.classed()}
+
+
+# Columns
+
+
+def _columns(index: int, rule: AssetRule) -> Iterator[Doubt]:
+    """Columns that are classed twice, and names that were meant as patterns."""
+    classes: dict[str, str] = {}
+    for column in rule.columns:
+        before = classes.get(column.name, column.column_class)
+        if before != column.column_class:
+            message = (
+                f"{column.name} of {rule.pattern} is listed twice: it is {column.column_class}, not {before}"
+            )
+            yield Doubt(("assets", index, "columns"), "column_twice", message, "keep one of the two entries")
+        classes[column.name] = column.column_class
+    for name in classes:
+        if name.startswith("*") or name.endswith("*"):
+            message = f"{name} of {rule.pattern} is read as the whole name of a column"
+            hint = "list each column: only `column_classes` has wildcards"
+            yield Doubt(("assets", index, "columns"), "column_wildcard", message, hint)
+    if rule.rows_by and classes and rule.rows_by not in classes:
+        message = f"no column {rule.rows_by} is listed for {rule.pattern}"
+        yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _meant(rule.rows_by, classes))
+
+
+def _classes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+    """Classes that no rule names, and that are nearly one that a rule or another entry names."""
+    every = (policy, *others)
+    named = {name for each in every for name in names_in_rules(each.rules, "data class")}
+    given = [
+        above for each in every for rule in each.assets for above in classes_above([rule.data_class], {})
+    ]
+    data = _misspelt(named, given)
+    given = [column.column_class for rule in policy.assets for column in rule.classed()]
+    columns = _misspelt(names_in_rules(policy.rules, "column class"), given)
+    for index, rule in enumerate(policy.assets):
+        wrong = next((each for each in classes_above([rule.data_class], {}) if each in data), "")
+        if wrong:
+            meant = data[wrong] + rule.data_class[len(wrong) :]
+            message = f"no rule names the class {rule.data_class} of {rule.pattern}"
+            yield Doubt(("assets", index, "data_class"), "unknown_class", message, f"did you mean {meant}?")
+        for column in rule.columns:
+            if column.column_class in columns:
+                message = f"no rule names the class {column.column_class} of this column of {rule.pattern}"
+                hint = f"did you mean {columns[column.column_class]}?"
+                yield Doubt(("assets", index, "columns", column.name), "unknown_class", message, hint)
+        for name in sorted({column.column_class for column in rule.column_classes} & columns.keys()):
+            message = f"no rule names the class {name} in column_classes of {rule.pattern}"
+            yield Doubt(
+                ("assets", index, "pattern"), "unknown_class", message, f"did you mean {columns[name]}?"
+            )
+
+
+def _misspelt(named: Collection[str], given: Iterable[str]) -> dict[str, str]:
+    """The classes that rules do not name and that differ from another one by a letter, each with that other one.
+
+    Args:
+        named: the classes that rules name.
+        given: the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
+    """
+    found: dict[str, str] = {}
+    known: dict[str, str] = {}
+    for name in dict.fromkeys([*sorted(named), *(name for name, _ in Counter(given).most_common())]):
+        if name not in named:
+            near = next((known[each] for each in _spellings(name, 4) if each in known), "")
+            if near:
+                found[name] = near
+        for spelling in _spellings(name, 3):
+            known.setdefault(spelling, name)
+    return found
+
+
+def _spellings(name: str, least: int) -> Iterator[str]:
+    """A name, and the name without one letter of a word or one separator.
+
+    Two names that differ by one letter, or by the order of two, have a spelling in common. Words of fewer than `least`
+    letters stay whole, and so do numbers: `region_a` and `region_b` are two names.
+    """
+    yield name
+    for word in re.finditer(rf"[a-z]{{{least},}}|[_-]", name):
+        yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
+
+
+def _purposes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+    """Columns of purposes that no asset has. An asset without listed columns may have any."""
+    rules = [rule for each in (policy, *others) for rule in each.assets]
+    known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
+    whole = bool(rules) and all(rule.columns for rule in rules)
+    for index, purpose in enumerate(policy.purposes):
+        for name in purpose.columns:
+            if name not in known and (whole or _near(name, known)):
+                message = f"no asset lists a column {name}"
+                yield Doubt(("purposes", index, "columns"), "unknown_column", message, _meant(name, known))
+
+
+def _releases(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+    """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
+    classes = sorted({rule.data_class for each in (policy, *others) for rule in each.assets})
+    for wanted in (each for each in policy.sealed if not any(class_within(name, each) for name in classes)):
+        message = f"no asset has the data class {wanted}, so nothing is sealed by it"
+        yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))
+    for index, release in enumerate(policy.releases):
+        wanted = release.data_class
+        if not any(class_within(name, wanted) or class_within(wanted, name) for name in classes):
+            message = f"no asset has the data class {wanted}"
+            yield Doubt(("releases", index, "data_class"), "unknown_class", message, nearest(wanted, classes))
+        for before in policy.releases[:index]:
+            everybody = EVERYBODY in before.recipients or set(release.recipients) <= set(before.recipients)
+            if everybody and class_within(wanted, before.data_class):
+                message = (
+                    f"this release of {wanted} never applies: one of {before.data_class} stands before it"
+                )
+                yield Doubt(
+                    ("releases", index, "data_class"), "release_behind", message, "put this one first"
+                )
+                break
+
+
+def _near(name: str, known: Iterable[str]) -> str:
+    """The column that a name is probably a misspelling of, or nothing.
+
+    Names of columns are short, so a name that shares only half of its letters is not near.
+    """
+    return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_NEAR)), "")
+
+
+def _meant(name: str, known: Collection[str]) -> str:
+    near = _near(name, known)
+    return f"did you mean {near}?" if near else f"there are {_listed(list(known))}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_NAMED_MAX]) + (", ..." if len(names) > _NAMED_MAX else "") or "none"

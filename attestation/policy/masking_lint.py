@@ -1,0 +1,122 @@
+"""The lint of obligations about values: those that no step can meet, and pseudonyms that hide nothing.
+
+Spec: docs/spec/policy.md section 7.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from comity.attestation.policy.cedar_errors import nearest
+from comity.attestation.policy.guard import LintProblem, Positions
+from comity.attestation.policy.obligation_lint import Obliged, obliged, words_of
+from comity.attestation.policy.rules import Written
+from comity.attestation.policy.vocabulary import PolicyNames
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.value_obligations import (
+    CONDITIONS,
+    LISTS,
+    PSEUDONYM,
+    VALUE_OBLIGATIONS,
+    columns_of,
+    for_columns,
+    manner_of,
+)
+from comity.protocol.errors import DecodeError
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import asset_spelled, column_as_written
+
+_GUESSED: Final = {
+    "birth(day|date)?|dob|born|geburt(s(tag|datum))?|geboren|naissance|nacimiento|date|datum": "to=year",
+    "zip(code)?|postal(code)?|postcode|plz|postleitzahl": "first=2",
+    "age|alter|height|weight|salary|income|amount|price": "step=10",
+    "sex|gender|geschlecht|sexe|race|ethnicity|religion|nationality|marital|country|state|region|city|blood": "",
+}
+"""Words in the names of columns that have few values, each with the coarser value to offer."""
+_NAMING_ONE: Final = frozenset({"id", "key", "no", "nr", "number", "uuid"})
+"""Last words of a name that make it an identifier, as in `birth_certificate_no`."""
+_Doubt = tuple[str, str, str]
+_ERRORS: Final = ("obligation_malformed", "pseudonym_guessable")
+
+
+def value_doubts(
+    written: Sequence[Written], positions: Positions, names: PolicyNames
+) -> Iterator[LintProblem]:
+    """The problems of the obligations about values. Each rule gets one problem of a kind."""
+    # A rule that applies to no entry is looked at, too.
+    found = [*obliged(written, names), *obliged(written, PolicyNames())]
+    said: set[tuple[str, str]] = set()
+    for duty in (each for each in found if each.obligation.code in VALUE_OBLIGATIONS):
+        for code, message, hint in _doubts_of(duty, names):
+            if (duty.written.rule.id, code) not in said:
+                said.add((duty.written.rule.id, code))
+                annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
+                problem = positions.problem(annotations["obliges"].offset, code, message, hint)
+                yield problem if code in _ERRORS else replace(problem, severity="warning")
+
+
+def _doubts_of(duty: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
+    code, parameters = duty.obligation.code, duty.obligation.parameters
+    try:
+        _, amount = manner_of(code, parameters)
+    except DecodeError as exc:
+        yield "obligation_malformed", str(exc), ""
+        return
+    if (
+        names.column_classes is not None
+        and "class" in parameters
+        and parameters["class"] not in names.column_classes
+    ):
+        said = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
+        yield "obligation_malformed", said, nearest(str(parameters["class"]), sorted(names.column_classes))
+        return
+    entry = duty.entry[1] if duty.entry is not None else None
+    classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
+    columns = columns_named(duty.obligation, entry)
+    for name in columns if code == PSEUDONYM else ():
+        yield from _guessed(name, classes.get(name.casefold(), ""))
+    if entry is None:
+        return
+    lacking = [name for name in columns if name.casefold() not in classes]
+    if classes and (not columns or (lacking and (code in CONDITIONS or lacking == columns))):
+        what = f"`{lacking[0]}`" if lacking else f"of the class `{parameters['class']}`"
+        result = "every step there is refused" if code in CONDITIONS else "nothing is replaced there"
+        yield "unknown_column", f"`{entry.pattern}` lists no column {what}: {result}", ""
+    if code in LISTS and entry is _entry_of(asset_spelled(str(amount)), names):
+        yield (
+            "list_of_itself",
+            f"this rule can apply to the list `{amount}` itself, which then cannot be made",
+            "",
+        )
+
+
+def _entry_of(path: str, names: PolicyNames) -> AssetRule | None:
+    """The entry for an asset of the writer, whoever that is."""
+    fits = (
+        each
+        for each in names.assets or ()
+        if pattern_matches(f"*/{each.pattern.partition('/')[2]}", f"a/{path}")
+    )
+    return next(fits, None)
+
+
+def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
+    """The columns of an obligation about values: those that it names, or those of its class in the entry."""
+    parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
+    classed = [column_as_written(one.name) for one in listed if one.column_class == parameters.get("class")]
+    return columns_of(parameters) or classed
+
+
+def _guessed(name: str, column_class: str) -> Iterator[_Doubt]:
+    words = words_of(name)
+    fitting = (how for pattern, how in _GUESSED.items() if any(re.fullmatch(pattern, word) for word in words))
+    how = next(fitting, None) if words and words[-1] not in _NAMING_ONE else None
+    if how is not None or column_class == "quasi_identifier":
+        column = next(for_columns({}, [name])).get("columns", "COLUMN")
+        better = f"coarser(columns={column}, {how})" if how else f"fixed(columns={column})"
+        said = f"`{name}` has few possible values, so a reader can guess them from their pseudonyms: use {better}"
+        yield "pseudonym_guessable", said, better

@@ -1,0 +1,102 @@
+"""The metadata of a governed output in Dagster: its record, the parts that were withheld, and its copies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, named_inputs
+from comity.dagster_bridge.gate.failures import Metadata, term_values
+from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
+from comity.node.client import RefusalForm
+from comity.protocol.bodies.engine_media_types import enforcement_of
+from comity.steps.course.versions import NewVersion
+from comity.steps.course.withheld_messages import left_out
+
+RECORD: Final = "comity/record"
+"""On a materialization: the id of its signed record. If the step wrote several partitions, the ids by partition."""
+COLUMNS_WITHHELD: Final = "comity/columns_withheld"
+"""On a materialization: the columns that were dropped."""
+ROWS_WITHHELD: Final = "comity/rows_withheld"
+"""On a materialization: the number of rows that were filtered out. `comity withheld` lists them."""
+ENFORCEMENT: Final = "comity/enforcement"
+"""On a materialization of a `comity.Table`: `applied` if Comity has applied the permit, and `checked` if the function
+has written the table, and Comity has only checked it."""
+WILDCARD: Final = "comity/published_by_wildcard"
+"""On a materialization: the wildcard in `publish` by which the asset was copied for partners."""
+DATA_CLASSES: Final = "comity/published_data_classes"
+"""On a materialization: the data classes of an asset that a wildcard has published."""
+NOT_COPIED: Final = "comity/not_copied"
+"""On a materialization: the reasons for which some or all partners get no copy."""
+
+
+def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
+    """Name the columns and count the rows that are not written, in the log of the run."""
+    for level, sentence in left_out(name, written):
+        log.log(level, "Comity: %s", sentence)
+
+
+def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
+    """The metadata of the materialization. It never contains withheld values, which stay with the node."""
+    first = written[0]
+    metadata: Metadata = {
+        **step.output_metadata(first.permitted),
+        CONTENT: dg.MetadataValue.text(BOUND),
+        **({RECORD: dg.MetadataValue.text(first.actuation)} if len(written) == 1 else records_of(written)),
+    }
+    enforcement = enforcement_of(first.measured.media_type) if first.measured is not None else None
+    if enforcement:
+        metadata[ENFORCEMENT] = dg.MetadataValue.text(enforcement)
+    restrictions = [version.restricted for version in written if version.restricted is not None]
+    columns = sorted({column for restriction in restrictions for column in restriction.columns_withheld})
+    rows = sum(restriction.rows_withheld for restriction in restrictions)
+    if columns:
+        metadata[COLUMNS_WITHHELD] = dg.MetadataValue.json(columns)
+    if rows:
+        metadata[ROWS_WITHHELD] = dg.MetadataValue.int(rows)
+    return dict(metadata)
+
+
+def records_of(written: Sequence[NewVersion]) -> Metadata:
+    """The metadata that name the records of some partitions."""
+    return {RECORD: dg.MetadataValue.json({version.slot.partition: version.actuation for version in written})}
+
+
+def copies_metadata(
+    step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
+) -> Metadata:
+    """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
+    from comity.steps.storage.exchange.partner_copies import tell_not_copied
+
+    metadata: Metadata = {}
+    copies = [version.copied for version in written if version.copied is not None]
+    wildcard = next((copied.given for copied in copies if copied.given is not None), None)
+    if wildcard is not None:
+        context.log.warning("Comity: %s", wildcard.in_words())
+        metadata[WILDCARD] = dg.MetadataValue.text(wildcard.pattern)
+        metadata[DATA_CLASSES] = dg.MetadataValue.json(list(wildcard.data_classes))
+    form = RefusalForm(context.run_id, context.step_context.step.key, [name], "")
+    message, causes = tell_not_copied(step.client, form, copies)
+    if causes:
+        context.log.warning("Comity: %s", message)
+        metadata[NOT_COPIED] = dg.MetadataValue.json(term_values(causes))
+    return metadata
+
+
+def columns_withheld(context: StepExecutionContext, asset: str, partition: str, version: str) -> list[str]:
+    """The columns that Dagster's log names as withheld from a version of an input; none if it has another version."""
+    key = next((key for key in named_inputs(context) if name_in(context, key) == asset), None)
+    if key is None:
+        return []
+    wanted = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)
+    for record in context.instance.fetch_materializations(wanted, limit=1).records:
+        event = record.asset_materialization
+        metadata: dict[str, Any] = (
+            {name: value.value for name, value in event.metadata.items()} if event else {}
+        )
+        if version in str(metadata.get(RECORD)):
+            return list(metadata.get(COLUMNS_WITHHELD, ()))
+    return []

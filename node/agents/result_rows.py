@@ -1,0 +1,232 @@
+"""A look at a result: the node checks the person's request, a runner reads the rows, and the request is recorded.
+
+The rows only pass through the node's memory. Spec: docs/spec/policy.md section 8.3.
+"""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from itertools import chain
+from typing import Final, Literal
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.verification import verify
+from comity.attestation.machines.invalidation import versions_before
+from comity.attestation.machines.pooling import question_behind, terms_named
+from comity.attestation.machines.releasing import released
+from comity.node.agents.runners import Runners
+from comity.node.clearance.clearing import Cleared, NotCleared, clear
+from comity.node.clearance.copies import look_request, reason_of, results_of
+from comity.node.clearance.request import Request
+from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
+from comity.node.client.pool_client import unsealed
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.core.service import Service
+from comity.node.facts.assets import governance_in
+from comity.node.facts.result_viewers import classes_to_look
+from comity.node.facts.results import Made
+from comity.node.facts.sealing import is_sealed
+from comity.node.facts.versions import held_version, with_twins
+from comity.node.home import pool_files, subject_indexes
+from comity.node.home.home import Home
+from comity.node.intents.work.keys import give
+from comity.node.views.request_data import data_of
+from comity.protocol.bodies.execution import Observation, ShareRelease
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.value_obligations import columns_of
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.exchange.sealing import heading_in
+from comity.protocol.pooling.figure_tables import FigureTable, figure_table
+from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
+from comity.protocol.pooling.records import is_answer
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import is_a
+
+FRESH_S: Final = 60
+"""Seconds between the time of a request and the node's clock. The page signs with the node's time."""
+STATEMENTS_MAX: Final = 200
+"""Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
+SETUP: Final = (
+    'the operator adds `[results]` with `data = ["FOLDER OF THE TABLES"]` to node.toml, and restarts the node'
+)
+
+
+async def look(service: Service, runners: Runners, form: LookForm) -> list[LookPart]:
+    """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
+
+    Raises:
+        Refused: `look_refused`, `not_found`, `agents_off`, `busy`, `data_unreadable`, `runner_failed`.
+    """
+    core, now = service.core, service.core.clock.now()
+    try:
+        record = decode_record(base64.b64decode(form.record, validate=True))
+    except (ValueError, DecodeError) as exc:
+        raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
+    parts = await service.call(_of_answer, core, runners.home, record, now) or await _of_table(
+        service, runners, record, now
+    )
+
+    def keep() -> None:
+        # A credential or a consent may have been withdrawn while the runner was reading.
+        _admitted(core, record, now)
+        if not core.publish([record], (), durable=True).admitted:
+            raise Refused("look_refused", "the request cannot be recorded", 409)
+
+    await service.call(keep)
+    return parts
+
+
+async def _of_table(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
+    core = service.core
+    if not runners.has_data:
+        raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
+    job = await service.call(
+        lambda: _job(_admitted(core, record, now), runners.home, record.header.authority)
+    )
+    done = await runners.do(LOOKED, job)
+    if done.code:
+        hint = "`data` under [results] in node.toml has to name the store's folder, which the node may read"
+        raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
+    return done.parts
+
+
+def _of_answer(core: CoalitionCore, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
+    """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
+    cleared = _admitted(core, record, now)
+    if not is_answer(cleared.request.versions[0][1].body.asset):
+        return []
+    (person,) = core.holdings.get_all([record.header.authority], Credential)
+    figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
+    rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
+    note = "This is all that would leave."
+    return [
+        LookPart(
+            "rows", "The answer", [note, *figures.notes], list(figures.headings), rows, {"rows": len(rows)}
+        )
+    ]
+
+
+def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:
+    """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
+
+    Raises:
+        Refused: `data_unreadable`.
+    """
+    for core, made in with_twins(*cleared.request.versions[0]):
+        kept, question = pool_files.figures_of(home, made.id), question_behind(core.holdings, made)
+        terms = terms_named(core.holdings, question.body.terms) if question is not None else None
+        if kept is None or terms is None:
+            continue
+        if (file := kept.file).digest != made.body.content.digest:
+            continue
+        try:
+            if file.is_sealed:
+                file = unsealed(
+                    file, give(cleared, home, giving, same_bytes=False).get(heading_in(file.content))
+                )
+            if is_answer(made.body.asset):
+                return figure_table(
+                    terms, pool_answers(terms, {made.member: decode_answer_file(file.content)})
+                )
+            return figure_table(terms, msgspec.json.decode(file.content, type=Pooled))
+        except (DecodeError, msgspec.DecodeError) as exc:
+            raise Refused("data_unreadable", "the file of this version is damaged") from exc
+    raise Refused("data_unreadable", "this node keeps no figures of this version")
+
+
+def _admitted(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
+    """The clearance of the version whose rows a request may have."""
+    header = record.header
+    try:
+        said = verify(record, core.holdings.directory)
+    except (VerificationError, DecodeError) as exc:
+        raise Refused("look_refused", f"the request does not verify: {exc}", 409) from exc
+    credential = core.holdings.get(header.authority, Credential)
+    if not is_a(said, Observation) or (said.body.claim, header.outcome, len(header.subject)) != (
+        LOOKED,
+        "observed",
+        1,
+    ):
+        raise Refused("look_refused", "the record is not a request to look at one version", 409)
+    made = held_version(core, header.subject[0])
+    may = credential is not None and classes_to_look(core, made, credential)
+    request, is_fresh = look_request(core, made), abs(now - header.at) <= FRESH_S
+    count = len(core.store.about(made.id, "observation", member=made.member, limit=STATEMENTS_MAX))
+    problems = {
+        f"the rows are only shown to a person of {made.member} who may approve this result": not may,
+        "the request names other content than the version has": said.body.shown != made.body.content.digest,
+        f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
+        "the request was used already: sign a new one": bool(core.store.holds([record.id])),
+        f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
+    }
+    for problem in (words for words, holds in problems.items() if holds):
+        raise Refused("look_refused", problem, 409)
+    try:
+        return clear(request)
+    except NotCleared as refusal:
+        raise Refused(
+            "look_refused", f"the rows are not shown any more: {reason_of(refusal.unmet[0])}", 409
+        ) from None
+
+
+def _job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
+    ((core, made),) = cleared.request.versions
+    governance, body, state = governance_in(core), made.body, made.header.governance
+    results, version = results_of(core, made), _stored(made)
+    earlier = chain(
+        (each.last_approved for each in results if each.last_approved is not None),
+        (
+            old
+            for old in versions_before(core.holdings, made)
+            for r in results
+            if released(core.holdings, old, r.to)
+        ),
+    )
+    before = next((each for each in earlier if each.body.generation < body.generation), None)
+    classes: dict[str, list[str]] = {}
+    for column, name in data_of(governance, body.asset, state, body.content.columns).columns if state else ():
+        classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
+    terms = [
+        each.parameters for each in (state.restrictions if state else ()) if each.code == "min_group_rows"
+    ]
+    rules = (rule for bundle in governance.bundles if (rule := bundle.rule_for(body.asset)))
+    grouped_by = _among(version, *(rule.rows_by for rule in rules), *(each.get("column") for each in terms))[
+        :1
+    ]
+    several = (_among(version, *columns_of(term)) for term in terms if "columns" in term)
+    grouped_by = max(several, key=len, default=list[str]()) or grouped_by
+    indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
+    persons = _among(version, *(each.get("distinct") for each in terms), indexed)
+    grouped_by = grouped_by or [
+        name for name in version.columns if "quasi_identifier" in classes.get(name, ())
+    ]
+    (person,) = core.holdings.get_all([credential], Credential)
+    giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
+    keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, made) else {}
+    old, names = _stored(before) if before is not None else None, next(iter(persons), "")
+    if before is not None:
+        try:
+            compared = clear(Request("check", core, [(core, before)]))
+            keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
+        except NotCleared:
+            # Only its record is compared, and not its rows.
+            old = replace(_stored(before), media_type="")
+    return Look(body.asset, body.partition, version, old, classes, grouped_by, names, list(keys.items()))
+
+
+def _among(version: Stored, *names: object) -> list[str]:
+    """Those of some columns that a version has, as it spells them."""
+    return [
+        own for name in names if name for own in version.columns if own.casefold() == str(name).casefold()
+    ]
+
+
+def _stored(made: Made) -> Stored:
+    held = made.body.content
+    columns = list(map(column_as_written, held.columns))
+    return Stored(made.body.generation, held.digest.hex(), held.size, held.media_type, held.rows, columns)

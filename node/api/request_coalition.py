@@ -1,0 +1,83 @@
+"""Finds the coalition that a request is about, if the node has several and the request names none."""
+
+from __future__ import annotations
+
+import string
+from collections.abc import Sequence
+
+from comity.node.client.coalition_choice import Belonging, chosen
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import asset_id, governs
+from comity.node.facts.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
+from comity.protocol.writing.identifiers import DIGEST_BYTES
+
+
+def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
+    """The core of the coalition with a name or an id.
+
+    Raises:
+        Refused: `not_a_member`, `coalition_missing`; `governance_missing`: the coalition is out.
+    """
+    every = core.coalitions
+    cores = {every.belonging(each): each for each in every}
+    out = {Belonging(each.name, each.coalition): each for each in every.out}
+    # Without its file and its note, only the beginning of a coalition's id is known.
+    begun = (each for each in out if each.coalition and named.startswith(each.coalition))
+    one = next(begun, None) or chosen([*cores, *out], named)
+    if one in out:
+        raise out[one].refusal()
+    return cores[one]
+
+
+def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
+    """The core of the only coalition that knows a record, an asset or a run. Without a subject, every one fits.
+
+    Raises:
+        Refused: `coalition_missing`: several coalitions fit.
+    """
+    if not subject:
+        return _among(list(core.coalitions))
+    knowing = cores_knowing(core, subject)
+    if knowing:
+        return _among(knowing)
+    if core.coalitions.out and subject.isprintable() and not _is_id(subject):
+        core.coalitions.require_open([asset_id(core, subject.partition("@")[0])])
+    # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
+    present = core.coalitions.present()
+    return _among([each for each in present if each.is_alone][:1] or present)
+
+
+def _among(cores: Sequence[CoalitionCore]) -> CoalitionCore:
+    by_belonging = {each.coalitions.belonging(each): each for each in cores}
+    return by_belonging[chosen(list(by_belonging))]
+
+
+def cores_knowing(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
+    """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
+    if not subject.isprintable():
+        return []
+    name = subject.partition("@")[0]
+    newest = {
+        each: max((head.generation for head in slots_of(each, name)), default=0) for each in core.coalitions
+    }
+    if highest := max(newest.values()):
+        return [each for each, generation in newest.items() if generation == highest]
+    holding = [each for each in core.coalitions if _holds(each, subject)]
+    return holding or [
+        each for each in core.coalitions.present() if not _is_id(subject) and _covers(each, name)
+    ]
+
+
+def _covers(core: CoalitionCore, name: str) -> bool:
+    """Whether a policy covers an asset that a member makes."""
+    return governs(core, name) and core.holdings.epoch.writer_of(asset_id(core, name)) is not None
+
+
+def _is_id(subject: str) -> bool:
+    return len(subject) >= ID_DIGITS_MIN and set(subject.lower()) <= set(string.hexdigits)
+
+
+def _holds(core: CoalitionCore, subject: str) -> bool:
+    if core.store.intents(run=subject, limit=1):
+        return True
+    return _is_id(subject) and len(subject) <= 2 * DIGEST_BYTES and bool(ids_from(core, subject.lower()))

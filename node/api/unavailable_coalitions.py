@@ -1,0 +1,88 @@
+"""Holds back the work under an intent, or on a version, that a coalition which is out has to record, too.
+
+`require_open` in `comity.node.core.coalitions` holds back new steps. These are functions of the core.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from comity.node.client import PartnerAsset
+from comity.node.client.forms import (
+    ActuationForm,
+    CheckForm,
+    DiscardForm,
+    PublishedForm,
+    ReadForm,
+    StartForm,
+)
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.problems import id_in_form
+from comity.node.coalition.covered_asset_notes import NOTE_BYTES_MAX
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import crossed_by, state_of
+from comity.node.facts.assets import asset_id
+from comity.node.facts.published_assets import all_partner_assets
+from comity.node.home.home import Home
+from comity.node.home.owner_files import read_file, write_file
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.errors import ConfigError
+
+
+def require_none_out(core: CoalitionCore, asked: object) -> None:
+    """Check a request of the bridge. `asked` is its form, or the id of an intent as bytes.
+
+    Raises:
+        Refused: `governance_missing`.
+    """
+    match asked:
+        case bytes():
+            _require_intent(core, asked)
+        case ReadForm(intent=""):
+            asset = asset_id(core, asked.asset)
+            if not core.observed().covers(asset):
+                core.coalitions.require_open([asset])
+        case StartForm() | ActuationForm() | DiscardForm() | ReadForm():
+            _require_intent(core, id_in_form(asked.intent, "intent"))
+        case CheckForm() | PublishedForm() | ReleaseForm():
+            version = id_in_form(asked.actuation, "actuation")
+            made = core.coalitions.holder(version, core).holdings.get(version)
+            if made is None:
+                raise core.coalitions.out[0].refusal()
+            if isinstance(made.body, Actuation) and not isinstance(asked, ReleaseForm):
+                core.coalitions.require_open([made.body.asset])
+        case _:
+            pass
+
+
+def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAsset]:
+    """The assets of partners, with those that were last seen in coalitions that are out.
+
+    Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.
+    """
+    rows, every, path = all_partner_assets(core), core.coalitions, home.partner_assets
+    if not every.are_several:
+        return rows
+    before: list[PartnerAsset] = []
+    with suppress(ConfigError, msgspec.MsgspecError, UnicodeError):
+        before = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=list[PartnerAsset])
+    listed = {row.asset for row in rows}
+    rows += [e for e in before if e.asset not in listed and any(out.covers(e.asset) for out in every.out)]
+    if rows != before:
+        with suppress(ConfigError):
+            write_file(path, msgspec.json.encode(rows))
+    return rows
+
+
+def _require_intent(core: CoalitionCore, intent: bytes) -> None:
+    every = core.coalitions
+    ids = [intent, *map(bytes.fromhex, state_of(every.holder(intent, core), intent).together_with)]
+    held = [(holder := every.holder(each, core), holder.holdings.get(each)) for each in ids]
+    for holder, asked in held:
+        if asked is not None and isinstance(asked.body, Intent):
+            every.require_open(group.asset for group in asked.body.classes)
+            every.require_open(slot[1] for slots in crossed_by(holder, asked.id).values() for slot in slots)
+    if any(asked is None for _, asked in held):
+        raise every.out[0].refusal()

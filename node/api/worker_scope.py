@@ -1,0 +1,161 @@
+"""Hold workers to the bounds of their tokens: the assets that they may make, and the realm.
+
+A worker makes the versions that its token covers, and does everything else for those alone: it reads inputs under its
+own intents, starts, records, discards, checks and publishes. Steps that no policy covers have no bounds. Functions of
+the core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.node.client.forms import (
+    ActuationForm,
+    CheckForm,
+    DiscardForm,
+    FailureForm,
+    PublishedForm,
+    ReadForm,
+    RefusalForm,
+    StartForm,
+    StepForm,
+)
+from comity.node.client.governance_forms import DeletionForm, ReleaseForm
+from comity.node.client.launch_forms import EndedRunForm, LaunchForm
+from comity.node.client.pool_forms import QuestionForm
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import asset_id
+from comity.node.facts.automation_credentials import realm_under
+from comity.node.facts.held_runs import HeldRun, held_run
+from comity.node.home.workers import WorkerToken
+from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
+from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_observed
+from comity.node.intents.runs.launches import step_form
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.pooling.records import POOLED
+from comity.protocol.writing.identifiers import PRODUCTION
+
+
+def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> None:
+    """Check a request of a worker. `asked` is its form, or the id of an intent as bytes.
+
+    Raises:
+        Refused: `outside_of_token`, with the asset or the realm, the name of the token, and what to do.
+    """
+    match asked:
+        case bytes():
+            _require_intent(core, worker, asked)
+        case StepForm():
+            _require_step(core, worker, asked)
+        case LaunchForm():
+            for unit in (*asked.steps, *asked.later):
+                _require_step(core, worker, step_form(asked, unit))
+        case StartForm() | DiscardForm() | ActuationForm():
+            _require_work(core, worker, asked)
+        case ReadForm(intent=""):
+            _require_assets(core, worker, (asked.asset,))
+            _require_realm(worker, asked.realm or worker.realm)
+        case ReadForm() | FailureForm():
+            # The node admits only the inputs that the intent names.
+            _require_intent(core, worker, id_in_form(asked.intent, "intent"))
+        case CheckForm() | PublishedForm() | ReleaseForm() | DeletionForm():
+            _require_version(core, worker, id_in_form(asked.actuation, "actuation"))
+        case QuestionForm():
+            _require_assets(core, worker, (f"{POOLED}/{asked.table}/any",))
+            _require_realm(worker, PRODUCTION)
+        case RefusalForm():
+            _require_refusal(core, worker, asked)
+        case EndedRunForm() | HeldRun():
+            _require_held(core, worker, asked if isinstance(asked, HeldRun) else held_run(core, asked.run))
+        case _:
+            # A form without a case of its own is a mistake of a route. Nobody may get through by it.
+            raise TypeError(f"no bounds are known for {type(asked).__name__}")
+
+
+def is_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
+    """Whether a worker may ask for this."""
+    try:
+        require_within(core, worker, asked)
+    except Refused:
+        return False
+    return True
+
+
+def _require_work(
+    core: CoalitionCore, worker: WorkerToken, asked: StartForm | DiscardForm | ActuationForm
+) -> None:
+    for form in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
+        _require_intent(core, worker, id_in_form(form.intent, "intent"))
+        _require_assets(core, worker, (form.asset,))
+
+
+def _require_step(core: CoalitionCore, worker: WorkerToken, form: StepForm) -> None:
+    if form.outputs and not is_observed(core, form) and is_governed(core, form):
+        _require_assets(core, worker, (output.asset for output in form.outputs))
+        _require_realm(worker, realm_foreseen(core, form.credential, form.ticket))
+
+
+def _require_intent(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
+    """If the intent is not held here, the route says so."""
+    record = core.holdings.get(intent, Intent)
+    if record is None:
+        return
+    _require_assets(core, worker, (group.asset for group in record.body.classes))
+    credential = core.holdings.get(record.body.credential, Credential)
+    # In a less harmful way the work has another realm than its credential.
+    _require_realm(worker, realm_under(credential.body) if credential is not None else record.header.realm)
+
+
+def _require_version(core: CoalitionCore, worker: WorkerToken, version: bytes) -> None:
+    made = core.holdings.get(version, Actuation)
+    if made is not None:
+        _require_assets(core, worker, (made.body.asset,))
+        _require_intent(core, worker, made.body.intent)
+
+
+def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None) -> None:
+    for step in held.steps if held is not None else ():
+        if step.intent:
+            _require_intent(core, worker, bytes.fromhex(step.intent))
+        else:
+            _require_assets(core, worker, (str(each["asset"]) for each in step.assets))
+            _require_realm(worker, step.realm)
+
+
+def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm) -> None:
+    _require_assets(core, worker, form.assets)
+    known = _read_in(core, worker, form.run) if form.inputs else frozenset[bytes]()
+    for read in form.inputs:
+        made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+        if made is not None and made.id not in known:
+            _require_assets(core, worker, (made.body.asset,))
+
+
+def _read_in(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
+    """The versions that the worker's intents of a run rest on."""
+    # No other id belongs to a run, and the store could not look for it.
+    rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
+    intents = (core.holdings.get(row.intent, Intent) for row in rows if is_within(core, worker, row.intent))
+    return frozenset[bytes]().union(*(intent.body.inputs() for intent in intents if intent is not None))
+
+
+def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[str]) -> None:
+    for asset in (asset_id(core, name) for name in names):
+        if not worker.covers(asset):
+            raise Refused(
+                "outside_of_token",
+                f"{asset} is not among the assets of the worker {worker.name}: {', '.join(worker.assets)}",
+                hint=f"run the step where the token covers it, or issue another token: comity worker issue NAME --asset"
+                f" {asset}",
+            )
+
+
+def _require_realm(worker: WorkerToken, realm: str) -> None:
+    if realm != worker.realm:
+        raise Refused(
+            "outside_of_token",
+            f"the work is in the environment {realm}, and the worker {worker.name} is for {worker.realm}",
+            hint=f"issue another token: comity worker issue NAME --realm {realm}",
+        )

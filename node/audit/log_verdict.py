@@ -1,0 +1,155 @@
+"""The result of the check of a report's log. `completeness` derives it, and `headline` puts it into words."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from comity.node.audit.coverage import Coverage
+from comity.node.audit.log_files import Mark
+from comity.node.audit.timeline import Doubt, Event, Part
+from comity.node.store.history import Stored
+from comity.protocol.bodies.governance import Epoch
+
+
+class Log(msgspec.Struct, frozen=True):
+    """One log of the node. `signed` is the size of the newest checkpoint that its ids lead to.
+
+    `node` is empty if the log has no checkpoint.
+    """
+
+    origin: str
+    size: int
+    root: str
+    signed: int
+    node: str
+
+
+class Witness(msgspec.Struct, frozen=True):
+    """A key that has cosigned the first `records` leaves.
+
+    `member` is empty unless a certificate names the key. `confirmed`: it is a member's, or the reader has named it.
+    """
+
+    name: str
+    member: str
+    key: str
+    since: int
+    until: int
+    records: int
+    confirmed: bool
+
+
+class Late(msgspec.Struct, frozen=True):
+    """A record that states the time `at`, and that the log still lacked at `absent`. `own`: the node signed it."""
+
+    record: str
+    kind: str
+    member: str
+    at: int
+    absent: int
+    own: bool
+
+
+class Confirmation(msgspec.Struct, kw_only=True):
+    """How far the witnesses that count confirm a period.
+
+    Attributes:
+        until: by member or named key, the last second up to which it has cosigned all records. 0 if it cannot tell.
+        members: the other members at the time of the report.
+        unconfirmed: the keys that have cosigned, and do not count.
+        is_alone: whether the coalition has had one member since the period began.
+    """
+
+    until: dict[str, int] = {}
+    members: list[str] = []
+    unconfirmed: list[str] = []
+    is_alone: bool = False
+
+
+class Verdict(msgspec.Struct, kw_only=True):
+    """The state of a report's log.
+
+    Attributes:
+        coverage: the findings that follow from the files, and then those that the node states.
+        doubts: the other reasons why `enforced` is false. Those without parts are about witnesses.
+        gaps: why the rows may be wrong although the log is whole. `remarks` do not change the headline.
+        records: those of the timeline, of all time, in the order of the log.
+        shows: what the headers prove to be complete, if there are no findings.
+        unwitnessed: the number of records after the newest cosignature that counts.
+        two_histories: the logs, of any member, for which the report has a proof of two histories.
+    """
+
+    coverage: Coverage = msgspec.field(default_factory=Coverage)
+    doubts: list[Doubt] = []
+    gaps: list[str] = []
+    confirmation: Confirmation = msgspec.field(default_factory=Confirmation)
+    remarks: list[str] = []
+    timeline: list[Event] = []
+    records: dict[bytes, Stored] = {}
+    marks: list[Mark] = []
+    epochs: list[Epoch] = []
+    logs: list[Log] = []
+    shows: Literal["rows", "records", "ids"] = "ids"
+    witnesses: list[Witness] = []
+    unwitnessed: int = 0
+    late: list[Late] = []
+    late_count: int = 0
+    own_late_count: int = 0
+    two_histories: list[str] = []
+
+    def doubt(self, text: str, *parts: Part) -> None:
+        self.doubts.append(Doubt(text, parts))
+
+    def reasons(self) -> list[Doubt]:
+        """All doubts, with those that late records and the node's own notes raise."""
+        late = (
+            f"Late records of the node's own key: {self.own_late_count}. No checkpoint confirms their times."
+        )
+        # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
+        is_known = self.witnesses or any(each.what == "restore" for each in self.timeline)
+        copied = [] if is_known else self.coverage.restores()
+        return [*self.doubts, *[Doubt(late, ("whole",))][: self.own_late_count], *map(Doubt, copied)]
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether the node has signed that it lost or pruned records, at any time."""
+        said = (each.body for each in self.records.values() if each.header.kind == "observation")
+        return any(
+            each.claim in ("pruned", "records_lost")
+            or each.parameters.get("cause") == "lost"
+            or "restored" in each.parameters
+            for each in said
+        )
+
+    def no_events(self) -> str:
+        """The sentence in the place of an empty timeline."""
+        return (
+            "The report shows none, and it may lack some." if self.shows == "ids" else "The period has none."
+        )
+
+    @property
+    def is_undoubted(self) -> bool:
+        """The value of `enforced` in `--json`."""
+        return not self.coverage.missing_count and not self.reasons()
+
+    def in_words(self) -> str:
+        """The headline of the earlier forms, which `--json` keeps."""
+        if self.coverage.missing_count:
+            return f"The history is not whole. Findings: {self.coverage.missing_count}."
+        if not self.is_undoubted:
+            return "This report does not show that rules were enforced, and the log whole, for the entire period."
+        alone = "" if self.confirmation.until else " No witness confirms this."
+        return f"Rules were enforced, and the log is whole and unpruned, for the entire period.{alone}"
+
+    def value(self) -> dict[str, Any]:
+        """The keys of `--json`."""
+        log = {
+            name: getattr(self, name)
+            for name in self.__struct_fields__[self.__struct_fields__.index("logs") :]
+        }
+        log |= {"headline": self.in_words(), "exceptions": [doubt.text for doubt in self.reasons()]}
+        return dict(
+            msgspec.to_builtins({"enforced": self.is_undoubted, "timeline": self.timeline, "log": log})
+        )

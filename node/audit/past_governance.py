@@ -1,0 +1,177 @@
+"""The epochs, policies and people behind the rows of a report, as they were at the time of each decision."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from comity.attestation.authority.epochs import EpochState, chain
+from comity.attestation.authority.signing import key_id
+from comity.attestation.judgement.case import CompiledPolicy, Governance
+from comity.attestation.policy.rules import compile_rules
+from comity.node.audit.frozen_text import without_new_characters
+from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.store.history import Stored
+from comity.protocol.bodies.governance import Credential, Epoch, Policy
+from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.limits import CHAIN_MAX
+from comity.protocol.writing.identifiers import sha256
+
+Find = Callable[[bytes], Stored | None]
+_SPIFFE = "spiffe://"
+
+
+class Past:
+    """Answers about records of any time.
+
+    Attributes:
+        member, now: the organization that makes the report, and the time of the report.
+        names: whether people are named. If not, the beginning of the id of their credential stands for them.
+        epochs: by id, in the order of the chain.
+        governing: the records of taxonomies and policies, by kind and the digest of their body.
+    """
+
+    def __init__(self, find: Find, member: str, now: int, *, names: bool) -> None:
+        self.find, self.member, self.now, self.names = find, member, now, names
+        self.epochs: dict[bytes, Epoch] = {}
+        self.governing: dict[tuple[str, bytes], Stored] = {}
+        self._numbers: dict[bytes, int] = {}
+        self._chain: list[Stored] = []
+        self._commits: dict[bytes, Stored] = {}
+        self._states: tuple[EpochState, ...] = ()
+        self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
+        self._sentences: dict[tuple[object, ...], str] = {}
+
+    def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
+        """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
+        self._chain, self._states = list(epochs), ()
+        self.epochs = {each.id: each.body for each in self._chain}
+        self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
+        self._rules.clear()
+        self._sentences.clear()
+        for record in records:
+            if record.header.kind in ("policy", "taxonomy"):
+                self.governing.setdefault((record.header.kind, sha256(record.parts[2])), record)
+            elif record.header.kind == "commit":
+                self._commits[record.id] = record
+
+    def newest_epoch(self) -> EpochState:
+        return self._chained()[-1]
+
+    def _chained(self) -> tuple[EpochState, ...]:
+        if not self._states:
+            commits = (each.signed() for each in self._commits.values())
+            self._states = chain(tuple(each.signed() for each in self._chain), commits)
+        return self._states
+
+    def governance(self, epoch: bytes) -> Governance:
+        """An epoch as the judgement of reviews reads it. Raises: KeyError: it is not held, or one of its rules."""
+        states = self._chained()[: self._numbers[epoch] + 1]
+        body, edition = states[-1].body, Edition.FOURTH
+        policies = {digest: self.governing["policy", digest].body for digest in body.policies}
+        bundles = tuple(
+            CompiledPolicy(i, each, compile_rules(each.rules), edition) for i, each in policies.items()
+        )
+        taxonomy = self.governing["taxonomy", body.taxonomy].body
+        return Governance(states[-1], {each.id: each for each in states}, taxonomy, bundles, b"", edition)
+
+    def recognises(self, epoch: bytes) -> bool:
+        """Whether the rules of an epoch are held, and recognise a coalition."""
+        is_held = epoch in self.epochs and all(
+            key in self.governing for key in self.epochs[epoch].governing()
+        )
+        return is_held and any(policy.recognises for policy in self._policies(epoch))
+
+    def newest_rules(self) -> list[Stored]:
+        """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
+        wanted = self.epochs[self._chain[-1].id].governing()
+        held = [self.governing[key] for key in wanted if key in self.governing]
+        return held if len(held) == len(wanted) else []
+
+    def number(self, epoch: bytes) -> int | None:
+        return self._numbers.get(epoch)
+
+    def _policies(self, epoch: bytes) -> list[Policy]:
+        digests = self.epochs[epoch].policies if epoch in self.epochs else ()
+        return [held.body for digest in digests if (held := self.governing.get(("policy", digest)))]
+
+    def classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
+        """The classes that the policies of an epoch give to an asset and to its columns."""
+        if (epoch, asset) not in self._rules:
+            of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
+            name = source_of(asset) or asset
+            for policy in self._policies(epoch):
+                rule = policy.entry_for(name)
+                of_data.update([rule.data_class] if rule is not None else ())
+                for column in rule.columns if rule is not None else ():
+                    of_columns.setdefault(column.name, set()).add(column.column_class)
+        of_data, of_columns = self._rules[epoch, asset]
+        return of_data.union(*(of_columns.get(name, ()) for name in columns or of_columns))
+
+    def holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
+        """The holder of a credential, its kind, and those who delegated to it."""
+        links: list[Stored] = []
+        link = self.find(credential)
+        while link is not None and isinstance(link.body, Credential) and len(links) <= CHAIN_MAX:
+            links.append(link)
+            link = self.find(link.authority) if link.authority is not None else None
+        if not links:
+            return f"holder of {credential.hex()[:8]}", "", ()
+        return self._name(links[0]), links[0].body.subject_kind, tuple(map(self._name, links[1:]))
+
+    def approver(self, word: Stored) -> str:
+        """The person who signed a record, with their classes; empty if they may not approve."""
+        link = self.find(word.authority) if word.authority is not None else None
+        if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
+            return ""
+        return f"{self._name(link)} ({', '.join(link.body.classes)})"
+
+    def signer(self, word: Stored) -> str:
+        """The holder of the credential under which a record was signed, or else its organization."""
+        link = self.find(word.authority) if word.authority is not None else None
+        return self._name(link) if link is not None and isinstance(link.body, Credential) else word.member
+
+    def void_from(self, word: Stored) -> int | None:
+        """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""
+        root = word
+        for _ in range(CHAIN_MAX + 1):
+            root = (self.find(root.authority) if root.authority is not None else None) or root
+        if root is word or root.authority is not None:
+            return None
+        void = None
+        for number, epoch in reversed(list(enumerate(self.epochs.values()))):
+            keys = (key for each in epoch.members if each.id == root.header.member for key in each.keys)
+            if root.header.key in map(key_id, keys):
+                break
+            void = number
+        return void
+
+    def _name(self, credential: Stored) -> str:
+        if self.names or credential.body.subject_kind != "person":
+            return str(credential.body.subject).removeprefix(_SPIFFE)
+        return f"person {credential.id.hex()[:8]} of {credential.header.member}"
+
+    def sentence(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
+        """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
+        key = (epoch, type(term), term.code, getattr(term, "rule", ""), *term.parameters.items())
+        if key not in self._sentences:
+            shown = {
+                name: "somebody" if not self.names and str(value).startswith(_SPIFFE) else value
+                for name, value in term.parameters.items()
+            }
+            if isinstance(term, Cause):
+                words = {
+                    rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()
+                }
+                said = cause_form(Cause(term.code, term.rule, shown), words).message
+                said = (said or term.code.replace("_", " ")).rstrip(".") + (
+                    f" (rule {term.rule})" if term.rule else ""
+                )
+            elif isinstance(term, Need):
+                said = need_form(Need(term.code, shown)).message
+            else:
+                said = obligation_form(Obligation(term.code, shown)).message
+            label = {Cause: "Cause", Need: "Missing", Obligation: "Obligation"}[type(term)]
+            self._sentences[key] = without_new_characters(f"{label}: {(said or term.code).rstrip('.')}.")
+        return self._sentences[key]

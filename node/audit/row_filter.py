@@ -1,0 +1,86 @@
+"""The question that a report answers, and the rows that answer it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from comity.attestation.policy.releases import EVERYBODY, class_within
+from comity.node.audit.rows import Row
+from comity.protocol.deciding.extracts import source_of
+from comity.protocol.writing.identifiers import Timestamp, pattern_matches
+from comity.protocol.writing.spelling import asset_spelled
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True):
+    """A period from `since` to before `before`, and conditions. A row meets a condition by one of its values.
+
+    Attributes:
+        assets: patterns of whole asset ids.
+        names: whether people are named.
+    """
+
+    since: Timestamp
+    before: Timestamp
+    classes: tuple[str, ...] = ()
+    assets: tuple[str, ...] = ()
+    purposes: tuple[str, ...] = ()
+    people: tuple[str, ...] = ()
+    agents: tuple[str, ...] = ()
+    partners: tuple[str, ...] = ()
+    outcomes: tuple[str, ...] = ()
+    template: str = ""
+    names: bool = False
+
+    def has(self, row: Row) -> bool:
+        """Whether a row meets all conditions."""
+        asking = (row.requester, *row.on_behalf_of)
+        others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
+        return (
+            (not self.outcomes or self._has_outcome(row))
+            and (not self.purposes or row.purpose in self.purposes)
+            and (not self.classes or self._has_class(row))
+            and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
+            and (not self.people or is_named(self.people, (*asking, *others)))
+            and (not self.agents or is_named(self.agents, asking))
+            and (
+                not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners())
+            )
+        )
+
+    def _has_outcome(self, row: Row) -> bool:
+        # A request can be declined by one person, and then be permitted or refused.
+        return row.outcome in self.outcomes or ("declined" in self.outcomes and bool(row.declined_by))
+
+    def _has_class(self, row: Row) -> bool:
+        # Nothing shows that data without any known class have not this one.
+        held = (*row.classes, *row.input_classes)
+        is_unknown = not held and row.epoch is None
+        return is_unknown or any(class_within(each, wanted) for each in held for wanted in self.classes)
+
+    def _has_asset(self, written: str) -> bool:
+        asset = asset_spelled(written)
+        return any(pattern_matches(each, source_of(asset) or asset) for each in self.assets)
+
+    def _partners(self) -> tuple[str, ...]:
+        return (*self.partners, EVERYBODY)
+
+    def conditions(self) -> list[tuple[str, str]]:
+        """The conditions in words, each with its values."""
+        given = {
+            "class of the data, of an input or of a column": self.classes,
+            "asset, made or read": self.assets,
+            "purpose": self.purposes,
+            "person": self.people,
+            "agent": self.agents,
+            "partner": self.partners,
+            "outcome": self.outcomes,
+        }
+        return [(name, " or ".join(values)) for name, values in given.items() if values]
+
+
+def is_named(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
+    """Whether one of some names is wanted, as a whole or by its end."""
+    ends = tuple(f"/{each.removeprefix('spiffe://')}" for each in wanted)
+    return any(f"/{name.partition(' ')[0]}".endswith(ends) for name in names)

@@ -1,0 +1,498 @@
+"""The rows of a report, as a function of records. A node writes them from its store, and a stranger from the bundles.
+
+A *matter* is an intent, or a statement about copies or results, with the records about it. These records and
+the findings on them are the targets of a bundle. Every other record that a row needs is among their dependencies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
+from comity.attestation.judgement.reviews import Counted
+from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
+from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
+from comity.attestation.policy.releases import EVERYBODY
+from comity.node.audit.findings import Findings
+from comity.node.audit.past_governance import Past
+from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, Row, Texts
+from comity.node.client.look_forms import LOOKED
+from comity.node.messages.pooled import PADDED
+from comity.node.store.history import Stored
+from comity.protocol.bodies.engine_media_types import enforced, not_allowed
+from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
+from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
+from comity.protocol.deciding.code_reviews import OUTCOMES
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.writing.spelling import assets_as_written, column_as_written
+from comity.protocol.writing.toml_values import date_of
+
+FINDINGS_SAID_MAX: Final = 12
+"""Findings in the text of a row. The field `found_since` has all of them."""
+ABOUT_COPIES: Final = {
+    (RELEASED_TO, "observed"): "copied",
+    (RELEASED_TO, "approved"): "copy_approved",
+    (COPY_WAITS, "observed"): "result_waits",
+    (COPY_DECLINED, "observed"): "result_declined",
+    (LOOKED, "observed"): "looked",
+    (DELETED, "withdrawn"): "deleted",
+}
+"""The outcome of the row of an observation, by its claim and its own outcome."""
+
+
+@dataclass(slots=True)
+class Matter:
+    """A record, and the records about it that its rows are made from.
+
+    Attributes:
+        proofs: by asset, the records behind the findings of its rows. `rows` adds them.
+    """
+
+    root: Stored
+    about: list[Stored]
+    proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
+
+    def rows(self, past: Past, findings: Findings) -> list[Row]:
+        if self.root.header.kind == "intent":
+            return list(Request(self, past, findings).rows())
+        said = findings.behind([self.root], self.root.header.at)
+        row = copy_row(
+            self, past, [f.said for f in said if (f.what, f.target.id) == ("revoked", self.root.id)]
+        )
+        # The version beside an agreement only names the asset.
+        copied = [each for each in self.about if each.id == named_by(self.root)]
+        rests_on = [self.root, *_with_makers(past, copied), *self.approvals()]
+        self.add_findings(row, rests_on, self.root.header.at, past, findings)
+        return [row]
+
+    def approvals(self) -> list[Stored]:
+        """The approvals of one version that the record of its copy names."""
+        return [each for each in self.about if each.header.kind == "observation"]
+
+    def add_findings(
+        self, row: Row, records: Iterable[Stored | None], at: int, past: Past, findings: Findings
+    ) -> None:
+        """Add what has been found about the records that a row rests on."""
+        if found := findings.behind(records, at):
+            row.found_since = tuple(dict.fromkeys(each.entry() for each in found))
+            said = [each.sentence(past) for each in found[:FINDINGS_SAID_MAX]]
+            more = [f"Further findings: {len(found) - len(said)}."] if len(found) > len(said) else []
+            _add_text(row, *said, *more)
+            self.proofs.setdefault(row.asset, set()).update(i for each in found for i in each.proof)
+
+
+def named_by(observation: Stored) -> bytes:
+    """The id of the version that a statement is about, or else its subject."""
+    if observation.body.claim == DELETED:
+        with suppress(ValueError):
+            version = bytes.fromhex(str(observation.body.parameters.get("version")))
+            return version if observation.header.subject == (deletion_subject(version),) else b""
+    return observation.header.subject[0]
+
+
+def in_order(texts: Iterable[str]) -> Texts:
+    return tuple(sorted(set(texts)))
+
+
+def _add_text(row: Row, *sentences: str) -> None:
+    row.text = " ".join(dict.fromkeys(filter(None, (row.text, *sentences))))
+
+
+def _with_makers(past: Past, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
+    """Some versions, each with the credential under which it was made."""
+    for made in versions:
+        if made is not None and isinstance(made.body, Actuation):
+            yield from (made, past.find(made.body.metering.authority))
+
+
+def _is_approval(word: Stored) -> bool:
+    return word.body.claim == "approval" and word.header.outcome == "approved"
+
+
+def _reason(decline: Stored, past: Past) -> str:
+    # People write anything as a reason, names too.
+    why = decline.body.parameters.get("reason", "") if past.names else ""
+    return f'Reason of {past.approver(decline)} at {date_of(decline.header.at)}: "{why}".' if why else ""
+
+
+def _classes(
+    past: Past, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
+) -> set[str]:
+    """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
+    found = past.classes(epoch, asset, columns)
+    if state is not None:
+        found |= {*state.data_classes, *(each.column_class for each in state.column_classes)}
+    return found
+
+
+class Request:
+    """An intent, with its decisions, votes, answers of people and results."""
+
+    def __init__(self, matter: Matter, past: Past, findings: Findings) -> None:
+        self.matter, self.intent, self.past, self.findings = matter, matter.root, past, findings
+        by_kind: dict[str, list[Stored]] = {}
+        for record in sorted(matter.about, key=lambda record: (record.header.at, record.id)):
+            by_kind.setdefault(record.header.kind, []).append(record)
+        decisions = (*by_kind.get("refusal", ()), *by_kind.get("permit", ()))
+        self.decisions = sorted(
+            decisions, key=lambda decision: (decision.body.t, decision.header.at, decision.id)
+        )
+        self.votes = by_kind.get("vote", [])
+        words = filter(past.approver, by_kind.get("observation", ()))
+        # Within one second, an approval comes after a decline.
+        self.words = sorted(words, key=lambda answer: (answer.header.at, _is_approval(answer)))
+        self._results: dict[str, list[Stored]] = {}
+        for record in by_kind.get("actuation", ()):
+            self._results.setdefault(record.body.asset, []).append(record)
+        self._claims = {(each.id, c.index): c for each in by_kind.get("permit", ()) for c in each.body.claims}
+        self._cast: dict[bytes, list[Stored]] = {}
+        self._code: dict[bytes, list[Counted]] = {}
+        self._holder = past.holder(self.intent.body.credential)
+
+    def rows(self) -> Iterator[Row]:
+        """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
+        answers = [each for each in self.words if _is_approval(each) or each.body.claim == DECLINED]
+        newest = {each.body.ask: each for each in self.decisions}
+        declines = self._standing_declines() if answers else []
+        for index, group in enumerate(self.intent.body.classes):
+            under: dict[bytes, list[Stored]] = {}
+            for version in self.results_of(group):
+                under.setdefault(version.body.permit, []).append(version)
+            # A node narrows a permit to what its other coalitions permit. Both records are one decision.
+            rows = [
+                self._decided(index, group, each, under.get(each.id, []))
+                for each in self.decisions
+                if each is newest[each.body.ask] or each.id in under
+            ]
+            if self.votes or not self.decisions:
+                rows.append(self._undecided(index, group, declines))
+            said = [self._answer(word, rows, stands=word in declines) for word in answers]
+            # The rows of its declines stand for a request that waits after them.
+            kept = (row for row in rows if row.outcome != "declined")
+            yield from sorted((*said, *kept), key=lambda row: row.at)
+
+    def judged(self, index: int, group: ItemClass, decision: Stored | None) -> Row:
+        """The row of a decision, or of the newest votes, without people, results and findings."""
+        intent, header = self.intent.body, self.intent.header
+        asked_at = date_of(header.at)
+        row = Row(
+            at=asked_at,
+            outcome="",
+            asset=assets_as_written(group.asset),
+            member=header.member,
+            requester=self._holder[0],
+            requester_kind=self._holder[1],
+            on_behalf_of=self._holder[2],
+            purpose=intent.purpose,
+            partitions=len(group.items),
+            asked_at=asked_at,
+            realm=header.realm,
+            run=intent.run.run,
+            code=intent.code.digest.hex(),
+            record=self.intent.id.hex(),
+            orchestrator=intent.run.orchestrator,
+        )
+        if group.media_type == EXTRACT_TYPE:
+            row.text = OFFERED
+        elif group.media_type in PADDED:
+            row.text = f"It names the question {row.code[:16]}. Records of figures state no rows and no size."
+        self._add_votes(row, index, group, decision)
+        return row
+
+    def _decided(self, index: int, group: ItemClass, decision: Stored, results: list[Stored]) -> Row:
+        row, relied = self.judged(index, group, decision), self.relied(decision)
+        row.columns_withheld = tuple(map(column_as_written, row.columns_withheld))
+        approvals = [each for each in self.words if _is_approval(each) and each.id in (relied or ())]
+        # The clock of a person may be ahead.
+        until = max((decision.body.t, *(each.header.at for each in approvals)))
+        self._add_people(row, [each for each in approvals if not self._was_struck(each, decision)], until)
+        self._add_code(row, index, group, decision)
+        made = self.add_results(row, results)
+        contents = [each.body.content for each in made]
+        is_elsewhere = not made and row.member != self.past.member and row.outcome in ("execute", "restrict")
+        is_uncounted = any(each.bound_by == "nothing" and not each.rows for each in contents)
+        is_uncounted |= any(content.media_type in PADDED for content in contents)
+        row.rows_made = None if is_elsewhere or is_uncounted else sum(each.rows for each in contents)
+        if row.outcome == "restrict" and any(not each.columns for each in contents):
+            row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
+        beyond = list(row.columns_withheld)
+        for withheld, how in (enforced(each, beyond) for each in contents):
+            row.columns_withheld = tuple(withheld) if how else row.columns_withheld
+            if (seen := how.get("seen", "")) not in row.text:
+                _add_text(row, seen, not_allowed(how))
+        named = map(self.past.find, (decision.body.ask, *(relied or ())))
+        rests_on = (decision, *self._votes_of(decision), *named, *made)
+        self._add_findings(row, group, rests_on, decision.body.t)
+        return row
+
+    def _add_code(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
+        """Add the authors and reviewers that the votes have counted."""
+        past, key, votes = self.past, decision.id if decision is not None else b"", self._votes_of(decision)
+        row.code_digest = (group.source or b"").hex()
+        if group.source and key not in self._code:
+            named = (past.find(each) for vote in votes for each in self.relied(vote) or ())
+            is_signed = any(each and getattr(each.body, "claim", "") in OUTCOMES for each in named)
+            self._code[key] = self.findings.code(votes) if is_signed else []
+        for code in self._code.get(key, [])[index : index + 1]:
+            signed = {each.chain.subject: past.holder(each.chain.links[0].id)[0] for each in code.authorships}
+            # A review may name any person.
+            unsigned = (
+                each.removeprefix("spiffe://") if past.names else "somebody"
+                for each in code.facts().authors
+                if each not in signed
+            )
+            row.authors = in_order((*signed.values(), *(f"{each} (named by a review)" for each in unsigned)))
+            reviews = [
+                (each.by_person, past.approver(said))
+                for each in code.reviews
+                if (said := past.find(each.record.id))
+            ]
+            row.reviewers = in_order(who for by_person, who in reviews if by_person)
+            row.forge_reviews = in_order(who for by_person, who in reviews if not by_person)
+
+    def _was_struck(self, approval: Stored, decision: Stored) -> bool:
+        """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
+        known = {each for vote in self._votes_of(decision) for each in vote.body.adverse}
+        return any(each.said.id in known for each in self.findings.behind([approval], decision.body.t))
+
+    def _undecided(self, index: int, group: ItemClass, declines: list[Stored]) -> Row:
+        row, is_revoked = self.judged(index, group, None), self.findings.is_revoked
+        self._add_people(
+            row, [each for each in self.words if _is_approval(each) and not is_revoked(each)], None
+        )
+        row.outcome = self.standing(row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines))
+        row.rows_made = None if row.outcome == "voted" else 0
+        self._add_code(row, index, group, None)
+        if self.decisions:
+            row.own_word = "Only this node says that it holds no later decision."
+            _add_text(row, "The members were asked again after the last decision.")
+        votes = self._votes_of(None)
+        at = max((each.body.t for each in votes), default=self.intent.header.at)
+        self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
+        return row
+
+    def standing(self, row: Row, *, is_withdrawn: bool, is_declined: bool) -> str:
+        """The outcome of a row without a decision."""
+        if is_withdrawn:
+            return "withdrawn"
+        if is_declined and "approval" in row.causes:
+            return "declined"
+        if row.member != self.past.member:
+            return "voted"
+        return "expired" if self.intent.body.expires <= self.past.now else "defer"
+
+    def _answer(self, word: Stored, rows: list[Row], *, stands: bool) -> Row:
+        """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
+        at, who, is_approval = date_of(word.header.at), (self.past.approver(word),), _is_approval(word)
+        is_waiting = stands and rows[-1].outcome == "declined"
+        beside = rows[-1] if is_waiting else next((row for row in rows if row.at >= at), rows[-1])
+        row = msgspec.structs.replace(
+            beside,
+            at=at,
+            outcome="approved" if is_approval else "declined",
+            approved_by=who if is_approval else (),
+            declined_by=() if is_approval else who,
+            answer=word.id.hex(),
+        )
+        if not is_waiting:
+            row.votes = row.causes = row.columns_withheld = row.obligations = ()
+            row.versions = row.taken_back = row.found_since = row.vouched_by = ()
+            row.partitions_withheld, row.rows_made = 0, 0
+            row.decision = row.own_word = row.text = ""
+            _add_text(row, "" if is_approval else self.reason(word))
+        if (void := self.past.void_from(word)) is not None:
+            _add_text(row, f"This answer counts for nothing from configuration version {void} on.")
+            _add_text(row, "That version lacks the key that issued the person's credential.")
+        waited, row.found_since = row.found_since, ()
+        self.matter.add_findings(row, [word], word.header.at, self.past, self.findings)
+        row.found_since = in_order((*waited, *row.found_since))
+        return row
+
+    def _standing_declines(self) -> list[Stored]:
+        """The declines that were neither withdrawn, nor followed by an approval of the same person."""
+        found: dict[str, list[Stored]] = {}
+        for word in self.words:
+            if _is_approval(word):
+                found.pop(self.past.approver(word), None)
+            elif word.body.claim == DECLINED and not self.findings.is_revoked(word):
+                found.setdefault(self.past.approver(word), []).append(word)
+        return [word for words in found.values() for word in words]
+
+    def _add_people(self, row: Row, approvals: list[Stored], until: int | None) -> None:
+        """Add who approved, and who had declined until a time, whatever they said later."""
+        declines = [
+            each
+            for each in self.words
+            if each.body.claim == DECLINED and (until is None or each.header.at <= until)
+        ]
+        voids = ((each, self.past.void_from(each)) for each in approvals)
+        counting = (each for each, void in voids if void is None or row.epoch is None or row.epoch < void)
+        row.approved_by = in_order(map(self.past.approver, counting))
+        row.declined_by = in_order(map(self.past.approver, declines))
+        _add_text(row, *map(self.reason, declines))
+
+    def reason(self, decline: Stored) -> str:
+        return _reason(decline, self.past)
+
+    def relied(self, decision: Stored | None) -> set[bytes] | None:
+        """The ids that the ask of a decision or of a vote names; None if no ask is held."""
+        ask = self.past.find(decision.body.ask) if decision is not None else None
+        return set(ask.body.relied) if ask is not None and isinstance(ask.body, Ask) else None
+
+    def _add_findings(self, row: Row, group: ItemClass, more: Iterable[Stored | None], at: int) -> None:
+        """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
+        past, intent = self.past, self.intent
+        own = map(past.find, (intent.body.credential, *intent.header.subject))
+        inputs = _with_makers(past, map(past.find, group.all_inputs()))
+        # An ask also names the inputs of the other assets of its intent.
+        others = (e for e in more if e and (e.header.kind != "actuation" or e.body.intent == intent.id))
+        self.matter.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
+
+    def _votes_of(self, decision: Stored | None) -> list[Stored]:
+        """The votes of a decision; without one, the newest vote of each member."""
+        key = decision.id if decision is not None else b""
+        if key not in self._cast:
+            held = map(self.past.find, decision.body.votes) if decision is not None else self.votes
+            count = len(self.intent.body.classes)
+            whole = (v for v in held if v and isinstance(v.body, Vote) and len(v.body.judgements) == count)
+            self._cast[key] = [vote for _, vote in sorted({v.header.member: v for v in whole}.items())]
+        return self._cast[key]
+
+    def _add_votes(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
+        claim = self._claims.get((decision.id, index)) if decision is not None else None
+        votes = self._votes_of(decision)
+        judged: list[ClassJudgement] = [vote.body.judgements[index] for vote in votes]
+        newest: Any = decision or max(votes, key=lambda vote: vote.body.t, default=None)
+        epoch = newest.body.epoch if newest is not None else b""
+        state = claim.state if claim is not None else judged[0].state if judged else None
+        if newest is not None:
+            row.at, row.epoch = date_of(newest.body.t), self.past.number(epoch)
+        row.votes = tuple(f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, judged, strict=True))
+        row.classes = in_order(_classes(self.past, epoch, group.asset, state, group.columns))
+        row.owners = state.owners if state is not None else ()
+        causes: list[Cause | Need] = [term for each in judged for term in each.outcome.causes]
+        causes += (term for each in judged for term in each.outcome.needs)
+        row.causes = in_order(term.code for term in causes)
+        self._add_inputs(row, group, epoch)
+        said = [self.past.sentence(epoch, term) for term in causes]
+        if decision is None:
+            row.own_word = "Only this node says that it holds no decision."
+        else:
+            row.own_word = "One organization decided alone." if len(votes) == 1 else ""
+            # A permit may leave out some assets of its intent.
+            left_out = mode_without_claim(each.outcome for each in judged)
+            is_refusal = decision.header.kind == "refusal"
+            row.outcome = str(claim.mode if claim is not None else Mode.REFUSE if is_refusal else left_out)
+            row.decision = decision.id.hex()
+            row.vouched_by = (
+                in_order(self.findings.vouched(decision.body, group)) if claim is not None else ()
+            )
+        if claim is not None and claim.mode is Mode.RESTRICT:
+            said += self._add_restrictions(row, PermittedClass(group, claim))
+        said += (
+            f"The step has reported {column_as_written(note.name)} as a copy of {column_as_written(source)},"
+            " and asked again."
+            for note in group.column_notes
+            for source in note.copy_of
+        )
+        _add_text(row, *said)
+
+    def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
+        names, classes = set[str](), set[str]()
+        for version in group.all_inputs():
+            made = self.past.find(version)
+            if made is None or not isinstance(made.body, Actuation):
+                names.add("a version that is not held")
+                continue
+            names.add(made.body.asset)
+            columns = made.body.content.columns
+            classes |= _classes(self.past, epoch, made.body.asset, made.header.governance, columns)
+        every = self.intent.body.classes
+        for parent in (every[i] for i in group.parents if i < len(every)):
+            names.add(parent.asset)
+            classes |= self.past.classes(epoch, parent.asset, parent.columns)
+        for crossing in group.crossings:
+            names.add(crossing.asset or "data from outside of this coalition")
+            classes |= _classes(self.past, b"", "", crossing.state, ())
+        row.inputs, row.input_classes = in_order(map(assets_as_written, names)), in_order(classes)
+
+    def _add_restrictions(self, row: Row, permitted: PermittedClass) -> list[str]:
+        """Add what a permit leaves out. Returns the sentences of its obligations."""
+        claim = permitted.claim
+        row.columns_withheld = tuple(permitted.columns_withheld(self.past.find))
+        row.partitions_withheld = len(permitted.group.items) - ranges_count(claim.extent.items)
+        row.obligations = tuple(
+            " ".join((each.code, *(f"{name}={value}" for name, value in sorted(each.parameters.items()))))
+            for each in claim.obligations
+        )
+        return [self.past.sentence(b"", each) for each in claim.obligations]
+
+    def results_of(self, group: ItemClass) -> list[Stored]:
+        # Partitions of one asset that declare other columns are in other classes.
+        of_asset = self._results.get(group.asset, ())
+        return [each for each in of_asset if group.index_of(each.body.partition) is not None]
+
+    def add_results(self, row: Row, results: list[Stored]) -> list[Stored]:
+        """Add versions, and the records that take them back. Returns the versions."""
+        made = [each for each in results if each.header.outcome == "promoted"]
+        row.versions = tuple(each.id.hex() for each in made)
+        later = (each.header for each in results if each.header.outcome != "promoted")
+        row.taken_back = in_order(f"{each.outcome} {each.subject[0].hex()}" for each in later)
+        return made
+
+
+def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
+    """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
+    said, header = matter.root, matter.root.header
+    outcome, who = (
+        ABOUT_COPIES[said.body.claim, str(header.outcome)],
+        past.approver(said) or past.signer(said),
+    )
+    made = next((each for each in matter.about if each.header.kind == "actuation"), None)
+    row = Row(
+        at=date_of(header.at),
+        outcome="result_approved" if outcome == "copy_approved" and said.body.shown else outcome,
+        asset="an asset that is not held",
+        member=header.member,
+        recipient=str(said.body.parameters.get(MEMBER, "")),
+        realm=header.realm,
+        record=said.id.hex(),
+        rows_made=0 if made is not None else None,
+    )
+    if made is not None and (state := made.header.governance) is not None:
+        epoch = getattr(getattr(past.find(made.body.permit), "body", None), "epoch", b"")
+        row.asset, row.purpose, row.owners = assets_as_written(made.body.asset), state.purpose, state.owners
+        row.classes = in_order(_classes(past, epoch, made.body.asset, state, made.body.content.columns))
+        row.versions = (made.id.hex(),)
+        row.rows_made = None if made.body.content.media_type in PADDED else 0
+    if outcome == "copied":
+        row.own_word = f"Only {header.member} says that the copy was made."
+        row.approved_by = in_order(map(past.approver, matter.approvals()))
+    elif outcome == "deleted":
+        is_own, files = said.body.parameters.get("place") == STORE, said.body.parameters.get("files")
+        did = f"deleted its files ({files})" if files else FOUND_NO_FILE
+        row.recipient, row.own_word = "" if is_own else EVERYBODY, f"Only {header.member} says so."
+        row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
+    elif outcome == "looked":
+        row.looked_by = (who,)
+    elif outcome != "result_waits":
+        row.taken_back = in_order(f"revoked {date_of(each.header.at)}" for each in revocations)
+        if outcome == "result_declined":
+            row.declined_by, row.text = (who,), _reason(said, past)
+        else:
+            row.approved_by, row.text = (who,), f"The approval holds until {date_of(said.body.not_after)}."
+    if made is not None and row.outcome in ("result_approved", "result_declined"):
+        is_same = said.body.shown in (None, made.body.content.digest)
+        if not (is_same and header.member == made.member and past.approver(said)):
+            _add_text(
+                row,
+                "This answer counts for nothing: it is not by an approver of the writer, or names other content.",
+            )
+    return row

@@ -1,0 +1,90 @@
+"""The rows of a statement with `v` = 1, which release 19b90f8f wrote. They are only checked, and never written.
+
+That form has one row for each asset of a request: its last permit, with the versions of all permits. A node could
+choose it to hide a row, so the check also names the rows that the same records give today.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from comity.attestation.judgement.approvals import DECLINED
+from comity.node.audit.findings import Findings
+from comity.node.audit.past_governance import Past
+from comity.node.audit.rows import Row
+from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_order
+from comity.node.store.history import Stored
+from comity.protocol.bodies.execution import ItemClass
+
+NOTE: Final = (
+    "this report has the form of an earlier version of Comity. It shows only the last permit of a request and no"
+    " decline that was overturned, and it does not say what has since been found about a key. Ask the member"
+    " for a new report"
+)
+
+
+def rows_of(matter: Matter, past: Past, findings: Findings) -> list[Row]:
+    if matter.root.header.kind == "intent":
+        return list(_FirstRequest(matter, past, findings).rows())
+    row = copy_row(matter, past, _revocations(matter.root, matter))
+    row.rows_made = 0
+    return [row]
+
+
+def is_hidden(row: Row, shown: Sequence[Row]) -> bool:
+    """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
+    if row.answer:
+        return not any(
+            {*row.approved_by} <= {*each.approved_by} and {*row.declined_by} <= {*each.declined_by}
+            for each in shown
+        )
+    return not any((each.decision, each.versions) == (row.decision, row.versions) for each in shown)
+
+
+def _revocations(record: Stored, matter: Matter) -> list[Stored]:
+    """The revocations of a record by any key of its organization."""
+    return [
+        each
+        for each in matter.about
+        if each.header.kind == "revocation"
+        and record.id in each.header.subject
+        and each.header.member == record.header.member
+    ]
+
+
+class _FirstRequest(Request):
+    def rows(self) -> Iterator[Row]:
+        ordered = sorted(
+            self.decisions,
+            key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
+        )
+        permits = [each for each in ordered if each.header.kind == "permit"]
+        claiming = {claim.index: each for each in permits for claim in each.body.claims}
+        for index, group in enumerate(self.intent.body.classes):
+            decision = claiming.get(index) or (ordered[-1] if ordered else None)
+            row = self.judged(index, group, decision)
+            self._add_last_answers(row, decision)
+            row.orchestrator = ""
+            if decision is None:
+                is_withdrawn = bool(_revocations(self.intent, self.matter))
+                row.outcome = self.standing(row, is_withdrawn=is_withdrawn, is_declined=bool(row.declined_by))
+            self._add_all_results(row, group)
+            yield row
+
+    def _add_last_answers(self, row: Row, decision: Stored | None) -> None:
+        relied = self.relied(decision)
+        approved, declined = set[str](), dict[str, str]()
+        for word in sorted(self.words, key=lambda answer: (answer.header.at, answer.id)):
+            who, stands = self.past.approver(word), not _revocations(word, self.matter)
+            if word.body.claim == DECLINED and stands:
+                declined[who] = self.reason(word)
+            elif word.header.outcome == "approved" and (stands if relied is None else word.id in relied):
+                approved.add(who)
+                declined.pop(who, None)
+        row.approved_by, row.declined_by = in_order(approved), in_order(declined)
+        row.text = " ".join(filter(None, (row.text, *declined.values())))
+
+    def _add_all_results(self, row: Row, group: ItemClass) -> None:
+        made = self.add_results(row, self.results_of(group))
+        row.rows_made = sum(each.body.content.rows for each in made)

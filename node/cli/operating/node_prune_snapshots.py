@@ -1,0 +1,209 @@
+"""`comity node prune --snapshots`: remove the past of a Delta or Iceberg table, and search the files that are left."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
+
+import typer
+
+from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.terminal.last_step import newest_lineage, same_step
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.output import Console, show, table
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted
+from comity.node.client import NodeClient, PermittedOutput, TermForm
+from comity.node.client.column_forms import ColumnCopy
+from comity.node.messages.sentences import with_columns_as_written
+from comity.node.signing.asking import StepWords, step_form
+from comity.protocol.deciding.column_classes import WITHOUT_CLASS, column_key
+from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.steps.lakes.delta_history import DeltaHistory
+from comity.steps.lakes.history import History
+from comity.steps.lakes.iceberg_history import IcebergHistory
+from comity.steps.lakes.searching import Search
+from comity.steps.storage.port import LAKE_TABLE
+
+if TYPE_CHECKING:
+    from comity.node.client.reason_answers import ReasonIntent
+    from comity.node.client.version_answers import MadeVersion
+
+_RECORD_IT: Final = "run `comity adopt`, or append an empty table with `comity.step`"
+
+
+def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool) -> None:
+    """Say what can go, ask, delete it, and search the rest."""
+
+    def opened() -> History:
+        return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
+
+    versions = newest_lineage(at.hand().reader(), asset)
+    permits = _permits(at, asset, versions)
+    with _library_errors(name), work("reading the table", as_json=at.as_json):
+        history = opened()
+        old, is_recorded = history.old_files(), _is_recorded(history, versions)
+    keys = set(map(column_key, _withheld_copies(at.hand().reader(), asset, versions)))
+    recorded = versions[0]["columns"] if versions else []
+    if is_recorded and recorded:
+        # The record lacks the columns that were withheld as copies, or by a class of the definition.
+        in_table = {column_key(column_spelled(column)) for column in history.lake.schema.names}
+        keys |= in_table.difference(map(column_key, recorded))
+    lacking = b"".join(keys).hex()
+    permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
+    value: dict[str, Any] = {
+        "table": history.lake.location,
+        "recorded": is_recorded,
+        "snapshots": history.snapshots,
+        "tags": list(history.tags),
+    }
+    has_past = bool(old or history.snapshots or history.tags)
+    if not at.as_json:
+        tags = "".join(f", the tag {tag}" for tag in history.tags)
+        past = f"{counted(history.snapshots, 'old snapshot')}{tags} and {counted(len(old), 'file')} can go"
+        Console().print(f"In {history.lake.name}, {past if has_past else 'there is nothing to remove'}.")
+    removes = has_past and (yes or at.can_ask)
+    if is_recorded is False:
+        removes = False
+    if removes and not yes:
+        require_yes("Delete them? Nobody can read the earlier versions afterwards.")
+    with _library_errors(name), work("searching files", as_json=at.as_json) as shown:
+        if removes:
+            old, history = history.remove(shown.told), opened()
+        withheld = [
+            column_as_written(name) for newest in versions[:1] for name in newest.get("columns_withheld", [])
+        ]
+        search = Search(history, permits, withheld, frozenset(() if removes else old))
+        findings = search.findings(shown.told)
+    codes = {term.code for permitted in permits for term in permitted.obligations}
+    value |= {
+        "files": list(map(_without_values, old)),
+        "removed": removes,
+        "searched": len(search.searched),
+        "findings": [asdict(finding) | {"file": _without_values(finding.file)} for finding in findings],
+        "not_searched": list(map(_without_values, search.not_searched())),
+        "not_checked": sorted(codes - {*REPLACEMENTS, WITHOUT_FLAGGED}),
+    }
+    show(value, at.as_json, lambda out: _say(out, value, asset, has_past=has_past))
+    if findings or is_recorded is False:
+        raise typer.Exit(NEGATIVE)
+
+
+def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]) -> list[str]:
+    """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
+    partition = versions[0]["partition"] if versions else ""
+    slot = f"{asset}@{partition}" if partition else asset
+    since = versions[0]["made_at"] if versions else 0
+    # An earlier intent may be under a policy that no longer holds.
+    intents = [intent for intent in client.why(slot)["intents"] if intent["intent"]["at"] >= since]
+    copies = {(copy["asset"], copy["column"]) for intent in intents for copy in intent["column_copies"]}
+    return [
+        column_spelled(column)
+        for owner, column in copies
+        if asset in (owner, owner.partition("/")[2])
+        if any(_withholds(intent, owner, column) for intent in client.why(slot, column)["intents"])
+    ]
+
+
+def _withholds(intent: ReasonIntent, asset: str, column: str) -> bool:
+    if intent["classes_withheld"]:
+        return True
+    outputs = intent["decision"]["outputs"] if intent["decision"] else ()
+    lists = (output["columns"] for output in outputs if output["asset"] == asset)
+    return any(column not in columns for columns in lists if columns)
+
+
+def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[PermittedOutput]:
+    """The permit that the asset would get now, and that of its newest version."""
+    form = step_form(None, StepWords((asset,)))
+    if versions:
+        newest = versions[0]
+        form = same_step(asset, versions)
+        # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
+        outputs = [replace(output, keeps_rows=True) for output in form.outputs]
+        copies = [
+            ColumnCopy(copy["asset"], copy["column"], copy["source"], [])
+            for intent in at.hand().reader().why(newest["actuation"])["intents"]
+            for copy in intent["column_copies"]
+        ]
+        form = replace(form, outputs=outputs, column_copies=copies)
+    answer = at.hand().bridge().explain(form)
+    permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
+    for version in versions[:1]:
+        # Without today's classes, only the recorded columns are known to be permitted.
+        columns = [] if permits else version["columns"]
+        withheld = version.get("columns_withheld", []) if permits else []
+        keys = "".join(column_key(name).hex() for name in withheld)
+        terms = [
+            TermForm(term["code"], with_columns_as_written(term["parameters"]))
+            for term in version.get("obligations", [])
+            if term["code"] != WITHOUT_CLASS
+        ]
+        permits.append(
+            PermittedOutput(
+                version["asset"], "", "restrict", list(map(column_as_written, columns)), not keys, terms, keys
+            )
+        )
+    if not permits:
+        raise ConfigError(f"--asset: {asset} has no record, and no policy permits it. Name the table's asset")
+    return permits
+
+
+def _is_recorded(history: History, versions: list[MadeVersion]) -> bool | None:
+    """Whether the table is the newest version; None if no record hashes the files of the whole table."""
+    if not versions or versions[0]["partition"]:
+        return None
+    if not versions[0]["media_type"].startswith(LAKE_TABLE):
+        return None
+    return history.lake.content().digest == versions[0]["digest"]
+
+
+@contextmanager
+def _library_errors(name: str) -> Generator[None]:
+    try:
+        yield
+    except ComityError:
+        raise
+    except Exception as exc:  # noqa: BLE001  # each library has its own errors, and their text may hold values
+        raise ConfigError(
+            f"{name}, or a table that may share its files, cannot be read or changed ({type(exc).__name__}). Check"
+            " your rights and the tables' logs, and run the command again"
+        ) from None
+
+
+def _without_values(file: str) -> str:
+    return re.sub(r"=[^/]*/", "=*/", file)
+
+
+def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> None:
+    if value["removed"]:
+        out.print(f"Deleted {counted(len(value['files']), 'file')}.")
+    elif value["recorded"] is False:
+        out.print(
+            f"Nothing was deleted: the table is not the recorded version of {asset}. First {_RECORD_IT}."
+        )
+    elif has_past:
+        out.print("Nothing was deleted. To delete them, add --yes.")
+    out.print(f"Searched the {counted(value['searched'], 'file')} with rows or statistics that stay.")
+    if not value["findings"]:
+        out.print("Comity found no withheld data there.")
+    for is_current, remedy in dict.fromkeys(map(itemgetter("current", "remedy"), value["findings"])):
+        alike = (finding for finding in value["findings"] if finding["remedy"] == remedy)
+        rows = (
+            (finding["file"], ", ".join(finding["columns"]) or "perhaps deleted rows") for finding in alike
+        )
+        table(out, ("CURRENT FILE" if is_current else "FILE", "WITHHELD DATA"), rows, "")
+        if is_current:
+            out.print(f"To rewrite: {remedy}", f"Then {_RECORD_IT}, and prune again.")
+        else:
+            out.print(remedy)
+    for file in value["not_searched"]:
+        out.print(f"Not searched: {file}")
+    if value["not_checked"]:
+        out.print(f"Only a step checks the current rows against {', '.join(value['not_checked'])}.")

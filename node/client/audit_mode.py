@@ -1,0 +1,127 @@
+"""The assets in audit mode. Their steps run as before, and the node records how it would have decided on them.
+
+Commands write the wish into a file in the node's home. The node and the bridge read it for each step, so an end is in
+force at once. A beginning counts only when the node has signed it (`comity.node.maintenance.audit_mode`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.identifiers import pattern_matches, pattern_within, patterns_overlap
+
+OBSERVED_FILE: Final = "observed.json"
+BYTES_MAX: Final = 1_048_576
+"""Some ten thousand patterns."""
+EVERYTHING: Final = "*/**"
+_NOT: Final = "!"
+
+
+@dataclass(frozen=True, slots=True)
+class Observed:
+    """Patterns of whole asset ids. The last one that matches an asset counts; `!` before it ends the observation.
+
+    Attributes:
+        wish: the patterns in the file, if these are the signed ones. Both have to cover an asset.
+    """
+
+    patterns: tuple[str, ...] = ()
+    wish: Observed | None = None
+
+    def covers(self, asset: str) -> bool:
+        """Whether an asset is in audit mode. `asset` is a whole id."""
+        found = (each for each in reversed(self.patterns) if pattern_matches(_bare(each), asset))
+        return not _ends(next(found, _NOT)) and (self.wish is None or self.wish.covers(asset))
+
+    def under(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
+        """The patterns that overlap those of a coalition's policies, and the number of the others."""
+        wild = [each for each in governed if "*" in each]
+        named = tuple(
+            rule
+            for rule in self.patterns
+            if (bare := _bare(rule)) in governed
+            or any(patterns_overlap(bare, pattern) for pattern in (governed if "*" in bare else wild))
+        )
+        others = {each for each in self.patterns if not _ends(each)}.difference(named)
+        return () if all(map(_ends, named)) else named, len(others)
+
+    def in_lower_case(self) -> Observed:
+        return Observed(tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case())
+
+    def start(self, pattern: str) -> Observed:
+        return self._then(pattern)
+
+    def end(self, pattern: str) -> Observed:
+        return self._then(_NOT + pattern)
+
+    def words(self) -> str:
+        """The patterns for people."""
+        said = ""
+        for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
+            between = "" if not said else "; also " if _ends(before) and not _ends(pattern) else ", "
+            said += between + (f"except {_bare(pattern)}" if _ends(pattern) else pattern)
+        return said
+
+    def _then(self, rule: str) -> Observed:
+        """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
+        pattern = _bare(rule)
+        rules = [each for each in self.patterns if not pattern_within(_bare(each), pattern)]
+        against = [
+            index
+            for index, each in enumerate(rules)
+            if _ends(each) != _ends(rule) and patterns_overlap(_bare(each), pattern)
+        ]
+        place = against[-1] + 1 if against else 0
+        if not any(
+            _ends(each) == _ends(rule) and pattern_within(pattern, _bare(each)) for each in rules[place:]
+        ):
+            # The rules from here on do not contradict it, so it can stand with those of its kind.
+            while place < len(rules) and _ends(rules[place]) != _ends(rule):
+                place += 1
+            while place < len(rules) and _ends(rules[place]) == _ends(rule):
+                place += 1
+            rules.insert(place, rule)
+        return Observed(
+            tuple(
+                each
+                for index, each in enumerate(rules)
+                if not _ends(each)
+                or any(not _ends(other) and patterns_overlap(other, _bare(each)) for other in rules[:index])
+            )
+        )
+
+
+def _ends(rule: str) -> bool:
+    return rule.startswith(_NOT)
+
+
+def _bare(rule: str) -> str:
+    return rule.removeprefix(_NOT)
+
+
+def read_observed(home: Path) -> Observed:
+    """The assets in audit mode.
+
+    Raises:
+        ConfigError: the file cannot be read, or is not such a list.
+    """
+    path = home / OBSERVED_FILE
+    try:
+        with path.open("rb") as file:
+            data = file.read(BYTES_MAX + 1)
+    except FileNotFoundError:
+        return Observed()
+    except OSError as exc:
+        raise ConfigError(f"{path} cannot be read: {exc.strerror}") from exc
+    try:
+        return Observed(msgspec.json.decode(data, type=tuple[str, ...]))
+    except msgspec.DecodeError as exc:
+        raise ConfigError(
+            f"{path} is not what `comity audit-mode` writes: {exc}. Delete it to enforce all policy"
+        ) from exc

@@ -1,0 +1,78 @@
+"""The members that cannot meet, and the member on which the others depend.
+
+Two nodes meet if one can dial the other, or if both reach a third that relays. Drafts derive that from the published
+addresses. A running node adds what it has seen (`comity.node.views.connectivity`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+from itertools import combinations
+from typing import Final
+
+from comity.node.coalition.warnings import FileWarning, warning
+from comity.node.home.address import is_local
+
+ADD_ADDRESS: Final = "comity node start --address HOST:PORT"
+
+
+@dataclass(frozen=True, slots=True)
+class Meeting:
+    """How the members of a coalition reach each other.
+
+    Attributes:
+        apart: the pairs that cannot meet.
+        depends_on: the only member that can be dialled, if others meet through it; else empty.
+    """
+
+    apart: tuple[tuple[str, str], ...] = ()
+    depends_on: str = ""
+
+    def pairs(self) -> str:
+        """The pairs that cannot meet, in words."""
+        named = {member for pair in self.apart for member in pair}
+        if len(self.apart) == len(named) * (len(named) - 1) // 2:
+            return f"{listed(named)} cannot meet each other"
+        return "; ".join(f"{one} and {other} cannot meet" for one, other in self.apart)
+
+
+def meeting(
+    members: AbstractSet[str], dialable: AbstractSet[str], earlier: AbstractSet[str] = frozenset()
+) -> Meeting:
+    """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
+    dialable = dialable & members
+    pairs = tuple(combinations(sorted(members - dialable), 2))
+    apart = tuple(pair for pair in pairs if dialable <= earlier or not earlier.isdisjoint(pair))
+    return Meeting(apart, min(dialable) if len(dialable) == 1 and apart != pairs else "")
+
+
+def with_address(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
+    """The members with an address at which other machines can dial them."""
+    return frozenset(member for member, some in addresses.items() if not all(map(is_local, some)))
+
+
+def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
+    """Warnings about a coalition, from the published addresses of each of its members."""
+    found = meeting(addresses.keys(), with_address(addresses))
+    if found.apart:
+        why = ", because no member has an address"
+        if any(addresses.values()):
+            why = f" across machines{why} but the loopback. That works only if all nodes run on one machine"
+        hint = f"one member that the others can reach is enough: {ADD_ADDRESS}"
+        return [warning("addresses", "cannot_meet", f"{found.pairs()}{why}", hint)]
+    if found.depends_on:
+        said = f"every decision depends on {found.depends_on}: only it has an address, and the others meet through it"
+        return [
+            warning(
+                "addresses", "one_relay", said, f"to add a second relay, another member runs: {ADD_ADDRESS}"
+            )
+        ]
+    return []
+
+
+def listed(members: Iterable[str]) -> str:
+    """Names in a sentence."""
+    *first, last = sorted(members)
+    return f"{', '.join(first)} and {last}" if first else last

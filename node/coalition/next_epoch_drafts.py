@@ -1,0 +1,277 @@
+"""Drafts the next epoch of a founded coalition: other members, keys, rules or engines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, TypedDict, Unpack
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.epochs import BALLOT_KEYS
+from comity.attestation.authority.signing import Signer, add_signature, key_id
+from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
+from comity.node.coalition.cards import Card
+from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
+from comity.node.coalition.founding import (
+    completed,
+    digest_of,
+    digests_of,
+    epoch_of,
+    governing_records,
+    require_readable,
+    suites_of,
+    write_epoch,
+)
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.home.devices import Device
+from comity.node.home.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
+from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
+from comity.protocol.deciding.editions import Edition, engine_for
+from comity.protocol.errors import ConfigError
+
+BALLOTS_FROM: Final = 4
+"""Members from which on ballots help. In a smaller coalition all have to agree, and their organization keys do that
+without any node, so that a lost node never stops it."""
+KEYS_MAX: Final = 8
+"""Keys of one organization: as many as an epoch allows."""
+
+
+class Changes(TypedDict, total=False):
+    """The parts of the next epoch that differ from the newest one. Parts that are not given stay as they are."""
+
+    cards: Sequence[Card]
+    """The cards of new members."""
+    without: str
+    """A member that does not belong to the epoch any more."""
+    keys: tuple[PublicKey, ...]
+    """The keys that the author's organization has from this epoch on."""
+    voter: PublicKey | None
+    """The key of the author's node that takes part in the ballots from this epoch on."""
+    taxonomy: Taxonomy | None
+    policies: Sequence[NamedPolicy] | None
+    publishers: Iterable[str]
+    upgrade: bool
+    """Whether the epoch accepts only the newest engine. Every member's node has to know it by then."""
+    ballots: bool
+    """Whether the epoch introduces ballots: its successors need a quorum instead of all members."""
+
+
+def draft_successor(
+    file: CoalitionFile, author: Author, now: int, **changes: Unpack[Changes]
+) -> CoalitionFile:
+    """Draft the next epoch of a founded coalition: with other members, another taxonomy or other policies.
+
+    Raises:
+        ConfigError: the coalition is not founded, a draft is open already, it is too small for ballots, or the parts do
+            not make an epoch.
+    """
+    if not file.epochs:
+        raise ConfigError("the coalition is not founded yet, because signatures of its genesis are missing")
+    if file.draft is not None:
+        raise ConfigError(f"epoch {file.draft.header.number} is being signed already: finish it first")
+    newest = file.epochs[-1]
+    before, number = epoch_of(newest), newest.header.number + 1
+    listed = _entries(file, author, changes)
+    wanted = _members_after(before, changes)
+    taxonomy, policies = changes.get("taxonomy"), changes.get("policies") or ()
+    parts: dict[str, Any] = {
+        "salt": NO_SALT,
+        "started": max(now, before.started),
+        "previous": newest.id,
+        "members": tuple(listed[member].member() for member in wanted),
+        "certificate": "ballot" if before.ballot_keys else "unanimous",
+        # The members raised the quorum for a coalition of the old size. Nobody has asked for that in the new one.
+        "quorum": before.quorum if len(wanted) == len(before.members) else 0,
+        "publishers": tuple(
+            sorted(set(changes.get("publishers", before.publishers)) - {changes.get("without", "")})
+        ),
+        **_engines(before, upgrade=changes.get("upgrade", False)),
+    }
+    if changes.get("ballots") and len(wanted) < BALLOTS_FROM:
+        raise ConfigError(
+            f"ballots help coalitions of at least {BALLOTS_FROM} members: in a smaller one, a quorum is all members"
+        )
+    if changes.get("ballots") and before.ballot_keys and not changes.get("upgrade"):
+        raise ConfigError("the coalition has ballots already, so nothing would change")
+    parts |= {BALLOT_KEYS: (), "critical": tuple(name for name in before.critical if name != BALLOT_KEYS)}
+    if (changes.get("ballots") or before.ballot_keys) and len(wanted) >= BALLOTS_FROM:
+        voter = changes.get("voter")
+        own = {author.member: voter} if voter is not None else {}
+        parts |= {
+            BALLOT_KEYS: tuple(_voter_of(listed[member], before, own) for member in wanted),
+            "critical": tuple(sorted({*before.critical, BALLOT_KEYS})),
+        }
+    if taxonomy is not None:
+        parts["taxonomy"] = digest_of(taxonomy)
+    if changes.get("policies") is not None:
+        parts["policies"] = digests_of(policies)
+    require_readable(policies, parts["engines"])
+    parts["suites"] = _suites_after(before, parts["members"])
+    draft = write_epoch(author, msgspec.structs.replace(before, **parts), now, number=number)
+    records = governing_records(author, taxonomy, policies, now, number=number)
+    return CoalitionFile(
+        name=file.name,
+        made=now,
+        members=tuple(listed.values()),
+        records=(*file.records, *records),
+        draft=draft,
+    )
+
+
+def _entries(file: CoalitionFile, author: Author, changes: Changes) -> dict[str, MemberEntry]:
+    """The organizations of the file and the new ones, by their ids."""
+    listed = {entry.id: entry for entry in file.members}
+    listed |= {card.member: card.entry() for card in changes.get("cards", ())}
+    if keys := changes.get("keys"):
+        listed[author.member] = replace(listed[author.member], keys=keys)
+    return listed
+
+
+def _members_after(before: Epoch, changes: Changes) -> list[str]:
+    """The ids of the members of the next epoch.
+
+    Raises:
+        ConfigError: a newcomer is a member already, or who leaves is none, or is the last one.
+    """
+    present, leaving = {member.id for member in before.members}, changes.get("without", "")
+    coming = {card.member for card in changes.get("cards", ())}
+    for member in sorted(coming & present):
+        raise ConfigError(f"{member} is a member already")
+    if leaving and leaving not in present:
+        raise ConfigError(f"{leaving} is not a member; the members are {', '.join(sorted(present))}")
+    if present == {leaving}:
+        raise ConfigError("the last member cannot leave: to end the coalition, stop its node")
+    return sorted((present | coming) - {leaving})
+
+
+def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
+    """Raises: ConfigError: a partner's node may run a release that cannot verify one of the keys."""
+    suites = suites_of(members)
+    new = set(suites) - set(before.suites)
+    if new and len(before.members) > 1 and engine_for(before.engines, ENGINES)[1] < Edition.FOURTH:
+        raise ConfigError(
+            f"nodes before Comity 0.3.0 cannot verify a key of the suite {min(new)}, and this coalition still accepts"
+            " them. Upgrade all nodes, and bring the draft of `comity coalition upgrade` into force first"
+        )
+    return suites
+
+
+def _engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
+    if upgrade and before.engines == (engine_id(),):
+        raise ConfigError(
+            "the coalition judges by the newest rules that this version of Comity knows already"
+        )
+    if upgrade or not any(engine in ENGINES for engine in before.engines):
+        return {"engines": (engine_id(),), "vectors": vectors_digest()}
+    return {"engines": before.engines}
+
+
+def ballot_key_of(epoch: Epoch, member: str) -> PublicKey | None:
+    """The key with which a member takes part in the ballots on the next epoch."""
+    keys = zip((each.id for each in epoch.members), epoch.ballot_keys, strict=False)
+    return dict(keys).get(member)
+
+
+def _voter_of(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
+    """The key with which a member takes part in ballots: the same as before, or that of one of its nodes.
+
+    Only the member itself can choose another one, because it has to sign that.
+
+    Raises:
+        ConfigError: the file lists no node of the member.
+    """
+    found = chosen.get(entry.id, ballot_key_of(before, entry.id))
+    if found is not None:
+        return found
+    if not entry.nodes:
+        raise ConfigError(
+            f"the coalition file lists no node of {entry.id}, and ballots need one of each member"
+        )
+    return entry.nodes[0].key
+
+
+def read_keys(
+    places: Sequence[Path | Device], passphrase: Passphrase
+) -> tuple[tuple[PublicKey, ...], Signer | None]:
+    """The public keys of some files and devices, and the first key among them that can sign; None if there is none.
+
+    Raises:
+        ConfigError: a file does not hold a key.
+    """
+    public: list[PublicKey] = []
+    private: Signer | None = None
+    for place in places:
+        if isinstance(place, Device):
+            key: Signer = place
+        elif is_public(place):
+            public.append(load_public(place))
+            continue
+        else:
+            key = load_key(place, passphrase=passphrase(place) if is_encrypted(place) else None)
+        public.append(key.public)
+        private = private or key
+    return tuple(public), private
+
+
+def draft_keys(
+    file: CoalitionFile,
+    author: Author,
+    now: int,
+    *,
+    add: Sequence[PublicKey],
+    drop: Sequence[PublicKey],
+    signer: Signer | None,
+    voter: PublicKey | None = None,
+) -> CoalitionFile:
+    """Draft an epoch in which the author's organization has other keys, with this organization's signatures.
+
+    Args:
+        author: signs for the organization with a key that it still has.
+        drop: keys that the organization gives up.
+        signer: one of the new keys. It has to sign, too, if the author's own key is dropped.
+        voter: the key of the organization's node that takes part in ballots.
+
+    Raises:
+        ConfigError: nothing would change, no key or too many would be left, a key to drop is unknown, or the new key
+            has to sign and is not here.
+    """
+    before = file.keys_of(author.member)
+    unknown = [key_id(key).hex()[:16] for key in drop if key not in before]
+    if unknown:
+        raise ConfigError(f"{unknown[0]} is not a key of {author.member} in the newest configuration version")
+    keys = (*(key for key in before if key not in drop), *(key for key in add if key not in before))
+    if not 1 <= len(keys) <= KEYS_MAX:
+        raise ConfigError(
+            f"{author.member} would have {len(keys)} keys, and an organization has 1 to {KEYS_MAX}"
+        )
+    newest = epoch_of(file.epochs[-1]) if file.epochs else None
+    is_voter_new = newest is not None and newest.ballot_keys and voter not in (None, *newest.ballot_keys)
+    if keys == before and not is_voter_new:
+        raise ConfigError(f"{author.member} has these keys already: nothing would change")
+    if author.signer.public not in keys and signer is not None and signer.public in set(before) & set(keys):
+        # A node keeps one signature of each member, so two keys that are both in force must not both sign.
+        author = replace(author, signer=signer)
+    drafted = draft_successor(file, author, now, keys=keys, voter=voter)
+    if author.signer.public not in keys and drafted.draft is not None:
+        if signer is None or signer.public not in keys:
+            raise ConfigError(
+                "the key that signs is dropped, so a new key has to sign, too: name its private file or its address"
+                " with --add"
+            )
+        drafted = replace(drafted, draft=add_signature(drafted.draft, signer))
+    return completed(drafted)
+
+
+def card_in(held: CoalitionFile, given: CoalitionFile, card: Card) -> Card:
+    """The card of a home, with the organization key that a newer epoch gives.
+
+    The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
+    organization, the card stays as it is. A later check refuses it.
+    """
+    before, after = held.keys_of(card.member), given.keys_of(card.member)
+    if card.organization_key in after or card.organization_key not in before or not after:
+        return card
+    return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

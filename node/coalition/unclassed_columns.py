@@ -1,0 +1,128 @@
+"""Finds the columns and assets that a policy leaves open: no class reaches them, or the classes of columns end there.
+
+These are notes for people, and no warnings: a policy may well mean them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import TYPE_CHECKING
+
+from comity.node.client.problems import first_of
+from comity.node.coalition.governance_dbt import Entries
+from comity.node.coalition.personal_names import personal_columns
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.node.sql_tracing.dbt_manifest import DbtTable
+from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.deciding.column_classes import PLAIN, column_key, key_in_policy, keys_of
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_answers import LeftOpen
+
+
+def _key(name: str) -> bytes:
+    return column_key(column_spelled(name))
+
+
+def _has(name: str, keys: set[bytes]) -> bool:
+    return not keys.isdisjoint(keys_of(column_spelled(name)))
+
+
+def names_classed(rules: Iterable[AssetRule]) -> dict[bytes, str]:
+    """By key of a column that an entry classes: its class and that entry, in words."""
+    return {
+        column_key(column.name): f"{column.column_class} in {rule.pattern}"
+        for rule in reversed(list(rules))
+        for column in rule.columns
+        if column.column_class != PLAIN
+    }
+
+
+def unclassed_columns(
+    classed: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
+) -> Iterator[LeftOpen]:
+    """Name those of some unclassed columns that look personal, or whose name another entry classes.
+
+    Args:
+        contacts: further unclassed columns, each with the kind of values that a step has seen in it.
+    """
+    looks = personal_columns(asset, columns)
+    reasons = {
+        name: classed.get(_key(name)) or f"looks like {looks[name]}"
+        for name in columns
+        if _key(name) in classed or name in looks
+    }
+    reasons |= {name: f"its values look like {kind}" for name, kind in contacts.items()}
+    if reasons:
+        said = first_of([f"{name} ({why})" for name, why in reasons.items()])
+        yield {"asset": asset, "columns": list(reasons), "message": f"no class reaches {said}"}
+
+
+def classes_end(asset: str, source: str) -> LeftOpen:
+    """Say that an asset without an entry does not pass the classes of its columns on."""
+    said = f"no pattern matches it, so the classes that it has from {source} can end here"
+    return {"asset": asset, "columns": [], "message": said}
+
+
+def in_policy(policy: Policy) -> Iterator[LeftOpen]:
+    """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
+    classed = names_classed(policy.assets)
+    for rule in policy.assets:
+        lowered = [c.name for c in rule.columns if c.column_class == PLAIN and column_key(c.name) in classed]
+        if lowered:
+            said = first_of([f"{column_as_written(name)} ({classed[column_key(name)]})" for name in lowered])
+            columns = [column_as_written(name) for name in lowered]
+            yield {
+                "asset": rule.pattern,
+                "columns": columns,
+                "message": f"its entry lowers {said} to {PLAIN}",
+            }
+    if classed and all(rule.pattern.partition("/")[2] != "**" for rule in policy.assets):
+        said = "no entry has this pattern, so the classes of columns end at the first asset that no pattern matches"
+        yield {"asset": "*/**", "columns": [], "message": said}
+
+
+def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> Iterator[LeftOpen]:
+    """Follow the classes through a dbt project, and name the models and columns at which they may be lost.
+
+    Raises:
+        ConfigError: models are made from each other, or `meta.comity` of a column does not name a class.
+    """
+    entries, by_id = Entries(policy.assets, member), {table.id: table for table in tables}
+    try:
+        order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
+    except CycleError as exc:
+        raise ConfigError(
+            f"models of the dbt project are made from each other: {first_of(exc.args[1])}"
+        ) from exc
+    classed: dict[str, set[bytes]] = {}
+    elsewhere = names_classed(policy.assets)
+    for table in (by_id[each] for each in order):
+        asset, said = entries.whole(table.asset), table.described()
+        index = entries.applying_to(asset)
+        listed = entries.rules[index].columns if index is not None else ()
+        named = entries.rules[index].column_classes if index is not None else ()
+        parent = next((by_id[each].asset for each in table.parents if classed[each]), "")
+        keys = set[bytes]().union(*(classed[each] for each in table.parents))
+        keys.update(key_in_policy(each.name) for each in named)
+        keys |= {
+            _key(name)
+            for name, read in said.sources.items()
+            if (keys and ALL_COLUMNS in read) or any(_has(each, keys) for each in read)
+        }
+        if listed:
+            keys = {column_key(each.name) for each in listed if each.column_class != PLAIN}
+        classed[table.id] = keys | {_key(name) for name, given in said.classes.items() if given != PLAIN}
+        if parent and index is None:
+            yield classes_end(asset, parent)
+        if listed:
+            continue
+        if parent and not said.complete:
+            then = "may have it refused" if said.is_checked else "may lose their class"
+            unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
+            yield {"asset": asset, "columns": [], "message": unread}
+        names = [name for name in table.columns if name not in said.classes and not _has(name, keys)]
+        yield from unclassed_columns(elsewhere, asset, names, {})

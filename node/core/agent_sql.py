@@ -1,0 +1,42 @@
+"""The SQL behind the intent of an agent, for the people who approve it.
+
+A node keeps the statements of its own agents. It fetches a partner's statement each time that somebody looks, and never
+stores it.
+
+Spec: docs/spec/peer.md section 3.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.node.core.service import Service
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import AskStatementFrame, StatementFrame, decode_answer, encode_frame
+
+
+async def statement_shown(service: Service, intent: bytes) -> Any:
+    """The field `statement` for the view of an intent; empty if there is none."""
+    found = await _statement_of(service, intent)
+    return {"statement": {"salt": found.salt.hex(), "text": found.text}} if found is not None else {}
+
+
+async def _statement_of(service: Service, intent: bytes) -> Statement | None:
+    """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
+    core = service.core
+    asked = await service.call(lambda: core.holdings.get(intent, Intent))
+    if asked is None or asked.body.run.orchestrator != ORCHESTRATOR:
+        return None
+    digest, requests = asked.body.code.digest, core.coalitions.agent_requests
+    if asked.member == core.identity.member:
+        request = (
+            await service.call(lambda: requests.with_statement(digest)) if requests is not None else None
+        )
+        return request.statement if request is not None else None
+    try:
+        said = decode_answer(await service.answer_of(asked.member, encode_frame(AskStatementFrame(intent))))
+    except DecodeError:
+        return None
+    return said.statement if isinstance(said, StatementFrame) and said.statement.digest() == digest else None

@@ -1,0 +1,49 @@
+"""The assets that a coalition has a say on. A node needs this while it cannot open the coalition.
+
+`comity.node.coalition.covered_asset_notes` keeps it in a file. Spec: docs/spec/crossing.md section 1.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from comity.node.client.problems import Refused
+from comity.protocol.writing.identifiers import pattern_matches
+
+EVERY_ASSET: Final = "*/**"
+OUT: Final = "governance_missing"
+"""The code of a request that needs a coalition which is out. Runs wait on it."""
+
+
+class Reach(msgspec.Struct, frozen=True):
+    """One coalition of a home, as far as the other ones have to know it.
+
+    Attributes:
+        coalition: its id in hex; empty if it is not known.
+        patterns: the patterns of its policies.
+        domains: the domains in which its members write, or wrote.
+        assets: own assets that have a version in it, and that no pattern matches. None if they are not known.
+        problem: why the coalition is out; empty if the node has opened it.
+    """
+
+    name: str
+    coalition: str = ""
+    patterns: frozenset[str] = frozenset()
+    domains: frozenset[str] = frozenset()
+    assets: frozenset[str] | None = None
+    problem: str = ""
+
+    def covers(self, asset: str) -> bool:
+        """Whether the coalition may decide on a step that makes or reads an asset. If in doubt, it may."""
+        if self.assets is None or asset in self.assets:
+            return True
+        return any(pattern_matches(pattern, asset) for pattern in self.patterns)
+
+    def refusal(self, subject: str = "") -> Refused:
+        """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
+        decides = "may decide" if self.assets is None else "decides"
+        role = f" {decides} on {subject}, and" if subject else ""
+        said = f"the coalition {self.name}{role} is out: {self.problem}"
+        return Refused(OUT, said, 503, "`comity node doctor` says how to repair it")

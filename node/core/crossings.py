@@ -1,0 +1,81 @@
+"""Finds the intents of a step in all of a node's coalitions, and the versions that have crossed into them.
+
+Spec: docs/spec/crossing.md sections 2 and 3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.node.core.coalitions import BaseCore, C
+from comity.node.core.intent_state import IntentState, decode_state
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.deciding.replaced_values import OLDER_ROWS
+from comity.protocol.deciding.value_obligations import LISTS
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.verified import VerifiedRecord
+
+
+def state_of(core: BaseCore, intent: bytes) -> IntentState:
+    row = core.store.intent(intent)
+    return decode_state(row.state) if row is not None else IntentState()
+
+
+def together(core: C, intent: bytes) -> list[tuple[C, bytes]]:
+    """All intents of the step of an intent, each with the core of its coalition, beginning with the first."""
+    if not core.coalitions.are_several:
+        # There can be no link, which saves each request a read of the store.
+        return [(core, intent)]
+    core = core.coalitions.holder(intent, core)
+    ids = map(bytes.fromhex, state_of(core, intent).together_with)
+    return [(core.coalitions.holder(each, core), each) for each in ids] or [(core, intent)]
+
+
+def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
+    """The versions behind each origin that an intent of this node names."""
+    asked = core.holdings.get(intent, Intent)
+    if asked is None or not any(group.crossings for group in asked.body.classes):
+        return {}
+    return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
+
+
+def _origins_of(core: BaseCore, made: VerifiedRecord[Actuation]) -> set[bytes]:
+    """The origins of the crossings into a version of this organization."""
+    is_own = made.member == core.identity.member
+    intent = core.holdings.get(made.body.intent, Intent) if is_own else None
+    groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
+    return {crossing.origin for group in groups for crossing in group.crossings}
+
+
+def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
+    """The versions of other coalitions that a version of this organization is made from, each with its origin."""
+    origins = _origins_of(core, made)
+    for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():
+        yield from ((origin, slot) for slot in slots if origin in origins)
+
+
+def lost_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+    """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
+
+    It is empty if there are several, or if the intent is gone.
+    """
+    if made.member == core.identity.member and core.holdings.get(made.body.intent) is None:
+        return b""
+    origins = _origins_of(core, made)
+    if not origins or crossed_by(core, made.body.intent):
+        return None
+    return origins.pop() if len(origins) == 1 else b""
+
+
+def rows_kept_from(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+    """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
+    may_keep = made.member == core.identity.member and made.body.content.media_type.endswith(OLDER_ROWS)
+    state = made.header.governance if may_keep else None
+    return made.body.previous if state and any(each.code in LISTS for each in state.restrictions) else None
+
+
+def key_of(coalition: bytes, slot: Slot) -> bytes:
+    """Stands for a version of another coalition among the inputs in the store of `coalition`."""
+    return sha256(encode([coalition, sha256(encode(list(slot)))]))

@@ -1,0 +1,127 @@
+"""A node's part in the choice of the next epoch: it keeps the drafts, takes part in ballots, and takes what was chosen.
+
+The functions run on the core. The node's statements in a ballot are on disk before a peer gets them.
+
+Spec: docs/spec/epochs.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+import structlog
+
+from comity.attestation.machines.next_epoch import Draft, Succession
+from comity.attestation.machines.voter import Voter
+from comity.node.core.coalitions import BaseCore
+from comity.node.core.outgoing import GovernanceChanged, Wake
+from comity.node.store.notes import BallotsRecalled
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.writing.envelope import SignedRecord
+
+log = structlog.get_logger("comity.node")
+
+SILENCE_S: Final = 24 * 3_600
+"""Seconds after which a node with a restored store counts a member as silent for good."""
+
+
+class Choosing:
+    """The drafts of the next epoch on one node, and its part in the ballots on them."""
+
+    def __init__(self, core: BaseCore) -> None:
+        self._core = core
+        self._machine = Succession(core.identity.author, core.holdings, core.identity.earlier)
+        self._wakes_at = 0.0
+        self._newcomers: dict[bytes, tuple[SignedRecord, ...]] = {}
+
+    @property
+    def drafts(self) -> tuple[Draft, ...]:
+        return self._machine.drafts
+
+    def silent_until(self) -> int | None:
+        """As `Succession.silent_until`."""
+        return self._machine.silent_until(self._core.clock.now())
+
+    def newcomers(self, draft: bytes) -> tuple[SignedRecord, ...]:
+        """The records that newcomers have signed, and that verify when the draft is the epoch in force."""
+        return self._newcomers.get(draft, ())
+
+    def take(
+        self, record: SignedRecord, newcomers: Iterable[SignedRecord] = (), *, offer: bool = False
+    ) -> bool:
+        """Take a draft, or more signatures for it. Returns whether anything was new.
+
+        Args:
+            newcomers: records that newcomers have signed, to publish when the draft is in force.
+            offer: whether the other members get it at once. Otherwise they find it in the next page.
+
+        Raises:
+            VerificationError, DecodeError: as `Succession.take`.
+        """
+        is_new = self._machine.take(record)
+        known = {each.id: each for each in (*self.newcomers(record.id), *newcomers)}
+        if known:
+            self._newcomers[record.id] = tuple(known.values())
+        if is_new:
+            self._core.outbox.append(GovernanceChanged())
+        if offer:
+            self._core.offer([record])
+        return is_new
+
+    def hear(self, record: SignedRecord) -> None:
+        """Take an epoch record of a peer as a draft. One that could not follow the newest epoch is ignored."""
+        try:
+            self.take(record)
+        except (VerificationError, DecodeError) as exc:
+            log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
+
+    def go_on(self, voter: Voter, take_epoch: Callable[[SignedRecord], object]) -> None:
+        """Say what is due in the ballots, and take the epoch that was chosen."""
+        core, now = self._core, self._core.clock.now()
+        while True:
+            chosen = self._machine.chosen()
+            if chosen is not None:
+                # If too many epochs wait for their time, this one is taken when the first of them has begun.
+                with suppress(VerificationError):
+                    take_epoch(chosen)
+            self._publish_newcomers()
+            said = self._machine.due(now)
+            if said is None or not self._remembers(voter) or not core.publish([said], durable=True).admitted:
+                break
+        wakes_at = self._machine.wakes_at(now)
+        if wakes_at is not None and wakes_at != self._wakes_at:
+            self._wakes_at = wakes_at
+            core.outbox.append(Wake(wakes_at))
+
+    def _publish_newcomers(self) -> None:
+        """Publish the newcomers' records if their epoch is known, also if another member has brought it."""
+        drafts = [draft for draft in self._newcomers if self._core.holdings.knows_epoch(draft)]
+        admitted = [record for draft in drafts for record in self._newcomers[draft]]
+        if admitted:
+            self._newcomers.clear()
+            self._core.publish(admitted, own=False)
+
+    def _remembers(self, voter: Voter) -> bool:
+        """Whether this node knows all that it has said in the ballots on the next epoch.
+
+        A store that was restored from a backup may lack the newest of it. The other members have it. So the node waits
+        until it has read the records of all of them, or until there is an epoch that began after the restoration.
+
+        After `SILENCE_S` it no longer waits for members that stay silent, up to as many as may be faulty. Otherwise the
+        others could never dismiss such a member.
+        """
+        core = self._core
+        epoch, copied = core.holdings.epoch, core.store.copied
+        if not copied or epoch.body.started > copied + ASK_AHEAD_S:
+            return True
+        learned = core.store.find(BallotsRecalled, core.coalition)
+        if learned is not None and learned.copied >= copied:
+            return True
+        unread = sum(not voter.has_read({name}) for name in epoch.members if name != core.identity.member)
+        if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
+            return False
+        core.store.save(BallotsRecalled(core.coalition, copied))
+        return True

@@ -1,0 +1,281 @@
+"""Answer the requests of peers: votes, records, and pages of the governance log. The functions run on the core.
+
+Spec: docs/spec/peer.md sections 4 to 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from comity.attestation.machines.records_for_ask import certificate_records, has_approval_set_aside
+from comity.attestation.machines.releasing import back_to_copy, has_results, released, words_on_waiting
+from comity.attestation.machines.voter import AskArrived
+from comity.node.client.problems import Refused
+from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
+from comity.node.core.challenges import challenge_for
+from comity.node.core.code_notes import offer_lacking
+from comity.node.core.core import CoalitionCore
+from comity.node.core.cosigning import answer_cosign
+from comity.node.core.heads import standing
+from comity.node.core.lost_records import lost_records
+from comity.node.core.vouching import offer_vouchers_lacking
+from comity.node.store.head_names import filed_as
+from comity.protocol.bodies.execution import Actuation, Ask
+from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.deciding.extracts import Statement
+from comity.protocol.deciding.ways import APART
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import (
+    Answer,
+    AskAnswerFrame,
+    AskChallengeFrame,
+    AskFrame,
+    AskKeysFrame,
+    AskStatementFrame,
+    AskVotesFrame,
+    AskVoucherFrame,
+    CosignFrame,
+    DeclineFrame,
+    FeedFrame,
+    FetchFrame,
+    HeadFrame,
+    Lost,
+    OfferFrame,
+    PageFrame,
+    ProblemFrame,
+    RecordsFrame,
+    Request,
+    StatementFrame,
+    VoteFrame,
+    VotesFrame,
+    decode_request,
+    encode_frame,
+)
+from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.identifiers import PRODUCTION
+
+AT_ONCE_MAX: Final = 256
+"""Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""
+_COUNT_BYTES: Final = 4
+"""Bytes of the number of epochs that a former member has read."""
+
+
+def answer_peer(
+    core: CoalitionCore,
+    payload: bytes,
+    peer: str = "",
+    *,
+    admitted: bool = False,
+    only_feed: bool = False,
+    only_epochs: bool = False,
+) -> bytes | Brought | AskAnswerFrame:
+    """Answer one request of a peer, or return the records that have to be admitted first.
+
+    A request for the answer to a question is returned, because a runner has to work on it.
+
+    Args:
+        admitted: whether the records in the request were already offered to the core.
+        only_feed: whether the peer gets only governance records, because its certificate has ended.
+        only_epochs: whether the peer gets only the epochs, because its organization has left the coalition.
+    """
+    try:
+        request = decode_request(payload)
+        if isinstance(request, FeedFrame):
+            core.node_versions[peer] = request.version
+        if only_feed and (not isinstance(request, FeedFrame) or request.lost is not None):
+            return encode_frame(ProblemFrame(code="certificate_ended"))
+        if only_epochs:
+            if not isinstance(request, FeedFrame):
+                return encode_frame(ProblemFrame(code="member_left"))
+            return encode_frame(_epochs(core, request))
+        said = _answer(core, request, peer, admitted=admitted)
+    except DecodeError as exc:
+        said = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
+    except Refused as exc:
+        said = DeclineFrame(code=exc.code)
+    return said if isinstance(said, Brought | AskAnswerFrame) else encode_frame(said)
+
+
+def _answer(
+    core: CoalitionCore, request: Request, peer: str, *, admitted: bool
+) -> Answer | Brought | AskAnswerFrame:
+    match request:
+        case AskFrame():
+            return _vote(core, request, peer, admitted=admitted)
+        case FetchFrame():
+            # Epochs travel in pages, where their order is known.
+            found = (each for each in core.store.get(request.ids) if each.header.kind != "epoch")
+            return RecordsFrame(records=_within_frame(core, found))
+        case FeedFrame():
+            return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
+        case AskAnswerFrame():
+            return request if admitted else Brought(request.records, None)
+        case HeadFrame():
+            head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
+            return RecordsFrame(records=_within_frame(core, head))
+        case OfferFrame():
+            return Brought(request.records, encode_frame(RecordsFrame()))
+        case AskVotesFrame():
+            return _votes_cast(core, request.votes)
+        case AskChallengeFrame():
+            return challenge_for(core, request)
+        case AskKeysFrame():
+            return core.give_keys(request) if admitted else Brought(request.records, None)
+        case AskVoucherFrame():
+            return _word(core, request) if admitted else Brought(request.records, None)
+        case CosignFrame():
+            return answer_cosign(core, request, peer)
+        case AskStatementFrame():
+            statement = statement_for_peer(core, request.intent)
+            return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
+
+
+def _regained(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
+    return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
+
+
+def _vote(core: CoalitionCore, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:
+    ask = decode_record(request.ask)
+    attached = tuple(decode_record(data) for data in request.records)
+    if not admitted and (len(attached) > AT_ONCE_MAX or are_dear(attached)):
+        return Brought(request.records, None)
+    if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
+        return DeclineFrame(code="restore_unconfirmed")
+    said = core.judge(AskArrived(ask, attached, peer))
+    if not isinstance(said, SignedRecord):
+        return said
+    offer_lacking(core, said, attached)
+    offer_vouchers_lacking(core, said, attached)
+    return VoteFrame(vote=said.encoded())
+
+
+def _word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
+    """A node that has not caught up may lack the record that speaks against a version."""
+    return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
+
+
+def _rests_on_approval_set_aside(
+    core: CoalitionCore, ask: SignedRecord, attached: Iterable[SignedRecord]
+) -> bool:
+    """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
+    body = decode_body(ask)
+    named = frozenset(body.relied if isinstance(body, Ask) else ())
+    at_hand = (*(each for each in attached if each.id in named), *core.store.get(named))
+    return has_approval_set_aside(at_hand, core.holdings)
+
+
+def _page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
+    store = core.store
+    same = request.incarnation == store.incarnation
+    after = request.after if same else 0
+    page = store.feed(core.coalition, after, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
+    if same and after > page.end:
+        page = store.feed(core.coalition, 0, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
+    more = page.next < page.end
+    epochs = [record for record in page.records if record.header.kind == "epoch"]
+    # An epoch travels with the commits that chose it, because they may be on another page.
+    chosen_by = {state.id: state.commits for state in core.holdings.chain} if epochs else {}
+    told = [each for epoch in epochs for each in (*chosen_by.get(epoch.id, ()), epoch)]
+    told += [] if more else [draft.record for draft in core.choosing.drafts]
+    return PageFrame(
+        incarnation=store.incarnation,
+        position=page.next,
+        records=tuple(r.encoded() for r in page.records if r.header.kind != "epoch"),
+        epochs=tuple(record.encoded() for record in told),
+        more=more,
+    )
+
+
+def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
+    """The next epochs of the chain, each after the commits that chose it, and no other record.
+
+    The position stays at the beginning, so the peer misses nothing if it becomes a member again. The number of epochs
+    that the peer has read stands behind the incarnation, because peers of every release send that back unchanged.
+    """
+    own, states = core.store.incarnation, tuple(core.holdings.epochs.values())
+    said = request.incarnation[len(own) :] if request.incarnation.startswith(own) else b""
+    first = min(int.from_bytes(said), len(states))
+    told: list[bytes] = []
+    following, size = first, 0
+    for state in states[first:]:
+        records = [each.encoded() for each in (*state.commits, state.verified.record)]
+        size += sum(map(len, records))
+        if told and size > PAGE_BYTES_MAX:
+            break
+        told += records
+        following += 1
+    more = following < len(states)
+    # The last page comes again, in case the peer could not take all of its epochs yet.
+    read = following if more else first
+    return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(told), more=more)
+
+
+def _within_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
+    chosen: list[bytes] = []
+    size = 0
+    for record in records:
+        if record.header.coalition != core.coalition:
+            continue
+        data = record.encoded()
+        size += len(data) + 8
+        if size > FRAME_RECORDS_BYTES_MAX:
+            break
+        chosen.append(data)
+    return tuple(chosen)
+
+
+def head_records(
+    core: CoalitionCore, asset: str, partition: str, realm: str = PRODUCTION
+) -> list[SignedRecord]:
+    """The newest promoted actuation of a slot, its certificate, and the authorities over the keys in it.
+
+    If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
+    version is included, too. Under `each_version`, so are the versions back to the one that each member got last.
+    """
+    names = {asset} if realm in APART else {asset, filed_as(asset, realm)}
+    wanted: set[bytes] = set()
+    for head in (h for name in names for h in core.store.heads(name, partition, coalition=core.coalition)):
+        stands = standing(core.holdings, head)
+        wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
+    found = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
+    has_waiting = any(has_results(holder.holdings) for holder in core.coalitions)
+    for made in core.holdings.get_all(wanted if has_waiting else (), Actuation):
+        found |= {record.id: record.record for record in words_on_waiting(core.holdings, made)}
+        for member in core.holdings.epoch.members:
+            versions = back_to_copy(core.holdings, made, member)
+            if versions and (copy := core.holdings.get(released(core.holdings, versions[-1], member))):
+                found |= {each.id: each.record for each in (*versions, copy)}
+                found |= {each.id: each for each in certificate_records(core.holdings, versions[-1].id)}
+    return [found[i] for i in sorted(found)]
+
+
+def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
+    """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
+    pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
+    if pursuit is None or requests is None:
+        return None
+    body = pursuit.intent.body
+    request = requests.get(body.run.run)
+    is_asked = any(need.code in ("approval", CODE_REVIEW) for need in pursuit.needs)
+    is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
+    known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
+    if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
+        return None
+    return request.statement
+
+
+def _votes_cast(core: CoalitionCore, wanted: Lost) -> VotesFrame:
+    """The answer to a peer: the intents of some of this organization's votes."""
+    votes = core.store.of_kind(
+        "vote",
+        coalition=core.coalition,
+        member=core.identity.member,
+        since=wanted.since,
+        before=(wanted.at, wanted.before or b""),
+        limit=VOTED_MAX,
+    )
+    more = Lost(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
+    return VotesFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)

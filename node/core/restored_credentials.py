@@ -1,0 +1,233 @@
+"""The credentials that a node sets aside after it was restored from a backup.
+
+A backup lacks the revocations and suspensions that were signed later. Partners send back those of their own coalition.
+Only the organization's key could sign them again for the other coalitions, so the node applies them there by itself.
+It does not know what else is lost, so credentials of people and agents wait for the operator.
+
+`comity.node.facts.unconfirmed_restore` refuses the requests, and does the same for lists.
+
+Spec: docs/spec/crossing.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import msgspec
+
+from comity.attestation.judgement.adverse import takes_back
+from comity.attestation.judgement.reporting_rights import credentials_above
+from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.machines.records_for_ask import chain_of
+from comity.node.core.coalitions import BaseCore
+from comity.node.store.notes import CarriedOver
+from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import VerifiedRecord, is_a
+
+if TYPE_CHECKING:
+    from comity.attestation.machines.holdings import Holdings
+
+_OF_THE_KEY: Final = ("key_stolen", "key_lost")
+"""Reasons of revocations that hold for every credential of a key, in every coalition."""
+_COUNTED: Final = ("credential", "revocation", "suspension")
+
+_TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
+TakenBack: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
+"""Revocations and suspensions, each with its credential, by the key of that credential."""
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """One restore of a home. Times are in seconds since 1970.
+
+    Attributes:
+        backup: when the backup was begun.
+        number: below the number of each credential that is issued after the restore.
+        key: the id of the key that the restore gave the node, in hex.
+        confirmed: when the operator confirmed the lists and credentials; 0 until then.
+        set_back: the logs that showed a disk that was set back, if that disk stands for the backup.
+    """
+
+    backup: int
+    at: int
+    number: int = 0
+    key: str = ""
+    confirmed: int = 0
+    set_back: tuple[str, ...] = ()
+
+    def predates(self, record: SignedRecord) -> bool:
+        """Whether a credential or a version was signed after the restore."""
+        header = record.header
+        return (header.at, header.number) > (self.at, self.number) or header.key.hex() == self.key
+
+    def doubts(self, credential: VerifiedRecord[Credential]) -> bool:
+        """Whether a credential is that of a person or an agent, and from before the restore."""
+        return credential.body.subject_kind != "automation" and not self.predates(credential.record)
+
+
+def unconfirmed(restores: Sequence[Restore]) -> Restore | None:
+    """The last restore, unless the operator has confirmed it. It stands for the earlier ones."""
+    return restores[-1] if restores and not restores[-1].confirmed else None
+
+
+def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
+    """The revocations and suspensions of an organization's credentials."""
+    found: TakenBack = {}
+    for holdings in coalitions:
+        own = {each.id: each for each in holdings.every(Credential) if each.member == member}
+        for record in holdings.adverse_about(own):
+            if not (is_a(record, Revocation) or is_a(record, Suspension)):
+                continue
+            for target in (own[i] for i in record.header.subject if i in own):
+                if takes_back(record, target, credentials_above([target], holdings.get), None):
+                    found.setdefault(target.body.key, []).append((record, target))
+    return found
+
+
+def carried_over(
+    restores: Sequence[Restore],
+    taken: TakenBack,
+    holdings: Holdings,
+    credential: VerifiedRecord[Credential],
+    now: int,
+) -> str:
+    """`revoked` or `suspended` if a credential's own record of that may be lost; otherwise empty."""
+    found = [
+        (said, target)
+        for link in _with_earlier_keys(holdings, credential)
+        for said, target in taken.get(link.body.key, ())
+        if not isinstance(said.body, Suspension) or now < said.body.until
+        if target.id == credential.id
+        or _applies(restores, said, target, link, is_earlier=link is not credential)
+    ]
+    if not found or any(target.id == credential.id for _, target in found):
+        return ""
+    return "revoked" if any(isinstance(said.body, Revocation) for said, _ in found) else "suspended"
+
+
+def _with_earlier_keys(
+    holdings: Holdings, credential: VerifiedRecord[Credential]
+) -> Iterator[VerifiedRecord[Credential]]:
+    """A credential, and those for automation that it continues under a new key. A restore signs these again."""
+    yield credential
+    while credential.body.subject_kind == "automation" and credential.body.previous:
+        before = holdings.get(credential.body.previous, Credential)
+        if before is None or before.body.key == credential.body.key:
+            return
+        yield (credential := before)
+
+
+def _applies(
+    restores: Sequence[Restore],
+    record: _TakingBack,
+    target: VerifiedRecord[Credential],
+    link: VerifiedRecord[Credential],
+    *,
+    is_earlier: bool,
+) -> bool:
+    """Whether a revocation or suspension of one credential may have had a twin for another one of the same key."""
+    at, issued = record.header.at, link.header.at
+    if restores[-1].predates(link.record) or issued > at:
+        return False
+    if record.body.reason in _OF_THE_KEY:
+        return not is_earlier
+    is_counterpart = target.header.coalition != link.header.coalition and (
+        (target.body.subject, target.body.realms[0]) == (link.body.subject, link.body.realms[0])
+    )
+    # Outside of the lost time, a record for one coalition was meant for that one. A credential of the same second
+    # takes the place of the suspended one, unless the backup has it.
+    return (is_counterpart or target.id == link.id) and any(
+        each.backup <= at <= each.at and (issued < at or issued <= each.backup) for each in restores
+    )
+
+
+class Restored:
+    """The restores of a node's home, as they bear on one coalition.
+
+    Attributes:
+        read: reads the restores, the oldest first. The operator may confirm at any time.
+        command: the command that confirms, as the operator types it.
+    """
+
+    def __init__(self, core: BaseCore) -> None:
+        self._core = core
+        self.read: Callable[[], Sequence[Restore]] = tuple
+        self.command = ""
+        self._counts: list[int] = []
+        self._counts_noted: list[int] = []
+        self._taken: TakenBack = {}
+        self._has_waited = False
+        core.holdings.sets_aside = self._sets_aside
+
+    def unconfirmed(self) -> Restore | None:
+        found = unconfirmed(self.read())
+        self._has_waited |= found is not None
+        return found
+
+    def notice_confirmation(self) -> bool:
+        """Whether the operator has confirmed a restore that something has waited for. True once for each."""
+        is_confirmed = self._has_waited and self.unconfirmed() is None
+        self._has_waited &= not is_confirmed
+        return is_confirmed
+
+    def maintain(self) -> None:
+        """Note the states that other coalitions give credentials."""
+        core = self._core
+        if self.read() and not core.coalitions.out and self._counts_noted != (counts := self._counted()):
+            with core.store.batch():
+                for credential in core.holdings.every(Credential):
+                    if state := self.state_of(credential):
+                        core.store.save(CarriedOver(credential.id, state))
+                    else:
+                        core.store.forget(CarriedOver, credential.id)
+            self._counts_noted = counts
+
+    def waiting_link(self, credential: bytes) -> VerifiedRecord[Credential] | None:
+        """The first link of a credential's chain that waits for the operator; None if there is none."""
+        restore = self.unconfirmed()
+        return next(filter(restore.doubts, self._chain(credential)), None) if restore is not None else None
+
+    def state_of(self, credential: VerifiedRecord[Credential]) -> str:
+        """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
+        core, restores = self._core, self.read()
+        if not restores or credential.member != core.identity.member:
+            return ""
+        if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
+            return noted.state
+        if (counts := self._counted()) != self._counts:
+            every = (each.holdings for each in core.coalitions)
+            self._counts, self._taken = counts, taken_back_in(every, core.identity.member)
+        return carried_over(restores, self._taken, core.holdings, credential, core.clock.now())
+
+    def _counted(self) -> list[int]:
+        return [each.holdings.state.count(kind) for each in self._core.coalitions for kind in _COUNTED]
+
+    def _sets_aside(self, credential: bytes) -> bool:
+        return bool(self.read()) and (
+            self.waiting_link(credential) is not None
+            or any(map(self.state_of, self._chain(credential)))
+            or self._may_be_withdrawn(credential)
+        )
+
+    def _may_be_withdrawn(self, record_id: bytes) -> bool:
+        """Whether a record is a statement about code from before a restore, whose withdrawal no partner could keep.
+
+        The word of an agent that it wrote some code stays, because it only asks for more.
+        """
+        holdings = self._core.holdings
+        record = holdings.get(record_id)
+        if record is None or not is_statement(record, 0):
+            return False
+        if any(link.body.subject_kind == "agent" for link in self._chain(record.authority or b"")):
+            return False
+        epochs = holdings.epochs.values()
+        return any(
+            record.header.at <= restore.at
+            and [len(each.members) for each in epochs if each.body.started <= restore.at][-1:] == [1]
+            for restore in self.read()
+        )
+
+    def _chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:
+        core = self._core
+        return [link for link in chain_of(credential, core.holdings) if link.member == core.identity.member]

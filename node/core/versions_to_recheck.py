@@ -1,0 +1,94 @@
+"""The versions whose state may have changed by new records. `aftermath` looks at them, a few at a time."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from comity.attestation.judgement.reporting_rights import is_report
+from comity.attestation.machines.holdings import Holdings
+from comity.node.store.queries import Store
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
+
+LOOKS_PER_TURN_MAX: Final = 32
+"""Versions that are looked at before the node does something else. Each takes at most a millisecond or two."""
+TOLD_MAX: Final = 16_384
+"""Versions for which the node remembers the reason of the last look at their descendants.
+
+Descendants of other versions are looked at once more."""
+
+
+class Unsettled:
+    """The versions that have to be looked at again, in the order in which the reason for it came."""
+
+    def __init__(self) -> None:
+        self._wrong: OrderedDict[bytes, None] = OrderedDict()
+        self._made: OrderedDict[bytes, None] = OrderedDict()
+        self._authors: OrderedDict[str, None] = OrderedDict()
+        self._used: OrderedDict[bytes, int] = OrderedDict()
+        self._told: OrderedDict[bytes, int] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._wrong or self._made or self._authors or self._used)
+
+    def add(self, record: AnyRecord, find: Callable[[bytes], AnyRecord | None]) -> None:
+        """Note the versions whose state may change because of a new record."""
+        if is_report(record):
+            self._wrong.update(dict.fromkeys(record.header.subject))
+        elif record.header.kind in TAKING_BACK:
+            for report in map(find, record.header.subject):
+                if report is None or not is_report(report):
+                    # An authority was taken back, so the reports under it no longer count.
+                    self._authors[record.member] = None
+                else:
+                    self._wrong.update(dict.fromkeys(report.header.subject))
+        elif isinstance(record.body, Actuation) and record.header.outcome == "promoted":
+            self._wrong[record.id] = self._made[record.id] = None
+
+    def add_made(self, version: bytes) -> None:
+        """Note that the inputs of a version have to be looked at."""
+        self._made[version] = None
+
+    def add_used(self, version: bytes, *, wrong: int) -> None:
+        """Note that the descendants of a version have to be looked at, unless that was done for the same reason.
+
+        The reason is the version's `Soundness`. One version may have very many descendants, and
+        members without any right over it may write reports about it without end.
+        """
+        if self._told.pop(version, None) != wrong:
+            self._used[version] = 0
+        self._told[version] = wrong
+        if len(self._told) > TOLD_MAX:
+            self._told.popitem(last=False)
+
+    def _take_used(self, store: Store) -> None:
+        """Note a few descendants of the versions that wait for a look, one version after the other."""
+        for _ in range(min(LOOKS_PER_TURN_MAX, len(self._used))):
+            if len(self._made) >= LOOKS_PER_TURN_MAX:
+                return
+            version, after = self._used.popitem(last=False)
+            found = store.made_from(version, after, LOOKS_PER_TURN_MAX)
+            self._made.update((each.id, None) for each in found)
+            if len(found) == LOOKS_PER_TURN_MAX:
+                self._used[version] = found[-1].place
+
+    def take(
+        self, holdings: Holdings, store: Store
+    ) -> tuple[list[VerifiedRecord[Actuation]], list[VerifiedRecord[Actuation]]]:
+        """A few versions with new adverse records, and a few versions whose inputs are to be looked at."""
+        while self._authors:
+            member, _ = self._authors.popitem(last=False)
+            for kind in ("observation", "verification"):
+                for record in holdings.state.of_kind(kind):
+                    if record.member == member:
+                        self._wrong.update(dict.fromkeys(record.header.subject))
+        self._take_used(store)
+        return _first(self._wrong, holdings), _first(self._made, holdings)
+
+
+def _first(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[VerifiedRecord[Actuation]]:
+    chosen = [waiting.popitem(last=False)[0] for _ in range(min(LOOKS_PER_TURN_MAX, len(waiting)))]
+    return holdings.get_all(chosen, Actuation)

@@ -1,0 +1,408 @@
+"""Says who may approve what, before anybody signs an approval. The functions that judge an approval give the answer.
+
+Functions of the core, run in its thread. The answers are what this node's own vote would say now. The other members
+judge by the records that they hold when they are asked.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from comity.attestation.authority.credentials import Chain, read_chain
+from comity.attestation.authority.findings import Finding
+from comity.attestation.authority.signing import key_id
+from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain
+from comity.attestation.machines.pending_intent import ENDED
+from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.policy.engine import classes_above
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import CoalitionCore
+from comity.node.core.pending_approvals import of_last_week
+from comity.node.facts.fair_shares import newest_of_each
+from comity.node.facts.intent_status import standing_of
+from comity.node.facts.permit_use import is_spoken_against, unused_permit
+from comity.node.facts.revocations import credential_state, replaced_since, state_of
+from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
+from comity.node.store.queries import about_of_all
+from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.bodies.governance import Credential, PublicKey
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import ApprovalSummary, Statement
+
+Json: TypeAlias = Any
+
+CREDENTIALS_MAX: Final = 16
+"""The newest credentials for one key that are considered: so many of this organization, and as many of all other
+members together, in equal shares. A person has one or a few. Each credential is judged for everything that waits."""
+APPROVALS_MAX: Final = 64
+"""Approvals by one key that are listed, the newest."""
+WORDS_MAX: Final = 8
+"""The newest statements of one person on one intent that are read. A person may have changed their mind that often."""
+PEOPLE_MAX: Final = 16
+"""People of one member whose statements on one intent are read: more than are asked for one."""
+
+_WORDS: Final = {
+    OWN_INTENT: (
+        "it is your own intent, or the intent of somebody who delegated to you or to whom you delegated: "
+        "somebody else has to approve it"
+    ),
+    "credential_taken_back": "your credential, or one above it, was revoked",
+    "not_wanted": "no intent here waits for an approval by somebody who holds {classes}",
+    "over": "it is {standing} already",
+    "closed": "the time in which it could be decided has ended",
+    "approved": "you have approved it already",
+    "requester_unknown": "the credential of the requester is not in order, so no approval counts",
+    "governance_missing": "the policy in force has not arrived here yet",
+}
+"""The reasons why the page offers no button to approve, if the judgement has no sentence of its own."""
+
+_STATES: Final = {
+    "": "counts",
+    "withdrawn": "withdrawn",
+    "expired": "expired",
+    "shown_something_else": "of something else",
+}
+"""The state of an approval, by the reason why it does not count. For any other reason it is `does not count`."""
+
+
+def held_by(core: CoalitionCore, public: str) -> Json:
+    """The credentials that name a public key, this organization's first, then the newest, each with its state.
+
+    Args:
+        public: an Ed25519 key of 64 hex digits.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    now = core.clock.now()
+    replaced = replaced_since(core, now)
+    return [
+        {
+            "credential": record.id.hex(),
+            "member": record.member,
+            "subject": record.body.subject,
+            "subject_kind": record.body.subject_kind,
+            "classes": list(record.body.classes),
+            "actions": list(record.body.actions),
+            "assets": list(record.body.assets),
+            "not_after": record.body.not_after,
+            **credential_state(core, record, replaced, now),
+        }
+        for record in credentials_for(core, public)
+    ]
+
+
+def key_of(public: str) -> PublicKey:
+    """The public key that the page names in hex digits.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    return PublicKey(suite="ed25519", value=id_in_form(public, "key"))
+
+
+def credentials_for(core: CoalitionCore, public: str) -> list[VerifiedRecord[Credential]]:
+    """The credentials that name a public key, this organization's first, then the newest.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    key = key_of(public)
+    found = [record for record in core.holdings.every(Credential) if record.body.key == key]
+    own = core.identity.member
+    mine = newest_of_each((record for record in found if record.member == own), CREDENTIALS_MAX)
+    return [*mine, *newest_of_each((record for record in found if record.member != own), CREDENTIALS_MAX)]
+
+
+# Whether an approval would count
+
+
+def entitlements(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], public: str, wanted: frozenset[str]
+) -> Json:
+    """Say for each credential of a key whether its holder's approval of an intent would help now, and if not, why.
+
+    Args:
+        wanted: the authority classes whose approval the intent waits for.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    rows, now = list[Json](), core.clock.now()
+    replaced = replaced_since(core, now)
+    for record, why in _judged(core, intent, credentials_for(core, public), wanted):
+        rows.append(
+            {
+                "credential": record.id.hex(),
+                "member": record.member,
+                "subject": record.body.subject,
+                "classes": list(record.body.classes),
+                **credential_state(core, record, replaced, now),
+                "may": not why,
+                "code": why.code if isinstance(why, Cause) else why,
+                "why": _sentence(why, core, intent, record),
+            }
+        )
+    return rows
+
+
+def entitled(
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    credentials: Iterable[VerifiedRecord[Credential]],
+    wanted: frozenset[str],
+) -> tuple[bool, str]:
+    """Whether an approval under one of some credentials would help now.
+
+    If not, the text says why an approval under the first credential would not help.
+    """
+    first = ""
+    for record, why in _judged(core, intent, credentials, wanted):
+        if not why:
+            return True, ""
+        first = first or _sentence(why, core, intent, record)
+    return False, first
+
+
+def _judged(
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    credentials: Iterable[VerifiedRecord[Credential]],
+    wanted: frozenset[str],
+) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
+    """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
+    given = {
+        record.authority
+        for record in approvals_of(core, intent)
+        if approval_state(core, record, intent) == "counts"
+    }
+    closed = _why_closed(core, intent)
+    for record in credentials:
+        yield record, "approved" if record.id in given else closed or _why_not(core, intent, record, wanted)
+
+
+def _why_closed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
+    """The reason why nobody's approval would change anything; empty if an approval may help."""
+    # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
+    if standing_of(core, intent) in (*ENDED, "permitted") and not _is_spoken_against(core, intent):
+        return "over"
+    return "closed" if core.clock.now() >= intent.body.expires else ""
+
+
+def _is_spoken_against(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+    """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
+    permit = unused_permit(core, intent)
+    try:
+        return permit is not None and is_spoken_against(core.holdings, intent, permit)
+    except Refused:
+        return False
+
+
+def _why_not(
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    record: VerifiedRecord[Credential],
+    wanted: frozenset[str],
+) -> Cause | str:
+    """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
+    chain = _chain_for(core, intent, record.id)
+    if not isinstance(chain, Chain):
+        return chain
+    return "" if wanted & classes_held(core, chain.classes) else "not_wanted"
+
+
+def classes_held(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
+    """Authority classes with all wider classes that they are within, as rules see them.
+
+    The approval of a deputy therefore counts as one of the office.
+    """
+    governance = core.holdings.governance()
+    entries = governance.taxonomy.classes if governance is not None else ()
+    return frozenset(
+        classes_above(classes, {each.name: each.within for each in entries if each.within is not None})
+    )
+
+
+def _chain_for(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
+) -> Chain | Cause | str:
+    governance = core.holdings.governance()
+    if governance is None:
+        return "governance_missing"
+    t = t or core.clock.now()
+    links = [*chain_of(credential, core.holdings), *chain_of(intent.body.credential, core.holdings)]
+    taken = {link.id for link in links if state_of(core, link)}
+    relied = {link.id: link for link in links if link.id not in taken}
+    if taken & {link.id for link in chain_of(credential, core.holdings)}:
+        return "credential_taken_back"
+    requester = read_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
+    if not isinstance(requester, Chain):
+        return "requester_unknown"
+    found = approving_chain(credential, intent, requester, relied, governance.epoch, governance.taxonomy, t)
+    return found.cause if isinstance(found, Finding) else found
+
+
+def _sentence(
+    why: Cause | str, core: CoalitionCore, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential]
+) -> str:
+    if not why:
+        return ""
+    if isinstance(why, Cause) and why.code not in _WORDS:
+        return cause_sentence(why.code, why.parameters) or why.code
+    code = why.code if isinstance(why, Cause) else why
+    values = {"classes": " or ".join(record.body.classes), "standing": standing_of(core, intent)}
+    return _WORDS[code].format_map(values)
+
+
+# Approvals that are held
+
+
+def approvals_of(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
+    """The approvals of an intent that are held, the newest first."""
+    said = (each for words in words_on(core, intent) for each in words if each.body.claim == "approval")
+    return sorted(said, key=lambda r: (r.header.at, r.id), reverse=True)
+
+
+def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
+    """The statements of people on an intent under their credentials: for each key and credential, the newest first.
+
+    The number for each person is limited, so that nobody's statements hide another person's.
+    """
+    members: defaultdict[str, defaultdict[tuple[bytes, bytes], list[SignedRecord]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
+    found = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
+    for word in sorted(found, key=_age, reverse=True):
+        people, header = members[word.header.member], word.header
+        person = header.key, header.authority or b""
+        if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
+            people[person].append(word)
+    of_people = (words for people in members.values() for words in people.values())
+    return [core.holdings.get_all((each.id for each in words), Observation) for words in of_people]
+
+
+def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
+    """The sort key by time.
+
+    If an approval and another statement are of the same second, the approval sorts as the newer one: it counts,
+    whatever else was said.
+    """
+    return record.header.at, record.header.outcome == "approved", record.id
+
+
+def approval_state(
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+) -> str:
+    """The state of an approval now: `counts`, `withdrawn`, `expired`, `of something else`, or `does not count`.
+
+    An approval is also `withdrawn` if the approver's credential was taken back. The state does not say whether the
+    approval is enough.
+    """
+    return _state_for(why_not_counted(core, record, intent))
+
+
+def _state_for(why: Cause | str) -> str:
+    return _STATES.get(why, "does not count") if isinstance(why, str) else "does not count"
+
+
+def why_not_counted(
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
+) -> Cause | str:
+    """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
+
+    For a record by which somebody declines, it is the reason why an approval by the same person would not count.
+    """
+    body = record.body
+    links = chain_of(record.authority, core.holdings)
+    if state_of(core, record) or any(state_of(core, link) for link in links):
+        return "withdrawn"
+    if body.not_after and (t or core.clock.now()) >= body.not_after:
+        return "expired"
+    if body.shown != intent.header.body.digest:
+        return "shown_something_else"
+    if record.authority is None or record.role != "subject":
+        return "not_an_approval"
+    chain = _chain_for(core, intent, record.authority, t)
+    return "" if isinstance(chain, Chain) else chain
+
+
+def _said_not_counted(why: Cause | str) -> str:
+    """Say why an approval does not count, for readers who did not give it."""
+    code = why.code if isinstance(why, Cause) else why
+    told = NOT_COUNTED.get(code) or _WORDS.get(code)
+    return told or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
+
+
+def approvals_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
+    """The approvals of an intent, each with its author, its end and its state."""
+    return [approval_row(core, record, intent) for record in approvals_of(core, intent)]
+
+
+def approval_row(
+    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+) -> ApprovalSummary:
+    """One approval in short."""
+    why = why_not_counted(core, record, intent)
+    return {
+        "approval": record.id.hex(),
+        "intent": intent.id.hex(),
+        **author_of(core, record),
+        "not_after": record.body.not_after,
+        "realm": record.header.realm,
+        "state": _state_for(why),
+        "reason": why.code if isinstance(why, Cause) else why,
+        "why": _said_not_counted(why),
+    }
+
+
+def author_of(core: CoalitionCore, record: AnyRecord) -> Statement:
+    """The author of a record: member, subject, classes, key and credential, with the time of the record."""
+    credential = credential_of(core, record)
+    return {
+        "member": record.member,
+        "by": credential.subject if credential is not None else "",
+        "classes": list(credential.classes) if credential is not None else [],
+        "key": record.header.key.hex(),
+        "credential": record.authority.hex() if record.authority is not None else "",
+        "at": record.header.at,
+    }
+
+
+def credential_of(core: CoalitionCore, record: AnyRecord) -> Credential | None:
+    """The credential under which a record was signed; None if it is not held."""
+    held = core.holdings.get(record.authority, Credential)
+    return held.body if held is not None else None
+
+
+def approvals_by(core: CoalitionCore, public: str) -> Json:
+    """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    signer = key_id(key_of(public))
+    members = {record.member for record in credentials_for(core, public)}
+    rows: list[Json] = []
+    for member in sorted(members):
+        for observation in of_last_week(core, "observation", member):
+            if observation.header.key != signer or observation.header.outcome != "approved":
+                continue
+            record = core.holdings.get(observation.id, Observation)
+            asked = (
+                core.holdings.get(observation.header.subject[0], Intent)
+                if observation.header.subject
+                else None
+            )
+            if record is None or asked is None:
+                continue
+            if len(rows) == APPROVALS_MAX:
+                return {"approvals": rows, "older": True}
+            assets = sorted({group.asset for group in asked.body.classes})
+            rows.append(approval_row(core, record, asked) | {"assets": assets})
+    return {"approvals": rows, "older": False}

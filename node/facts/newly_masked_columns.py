@@ -1,0 +1,39 @@
+"""The columns of a version that a line in `policy.toml` has come to replace.
+
+Such a line takes from its column the class for which rules drop it. So no class guards the real values in an earlier
+version, and the node lets no step read that version.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.stricter_policies import stricter_since
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.deciding.value_obligations import REPLACEMENTS
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord
+
+_OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
+"""In the sentence of a rule from `node/coalition/rule_lines.py`. A policy has no other mark of its lines."""
+
+
+def columns_replaced(
+    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation]
+) -> tuple[str, ...]:
+    """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
+    policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(made.body.asset))
+    if not any(_OF_LINE.search(sentence) for policy in policies for sentence in policy.sentences.values()):
+        return ()
+    permit, intent = holdings.get(made.body.permit, Permit), holdings.get(made.body.intent, Intent)
+    # No step reads a version whose lineage is incomplete.
+    if permit is None or intent is None:
+        return ()
+    if permit.body.epoch not in holdings.epochs:
+        return ()
+    lacking = stricter_since(holdings, governance, made, intent, permit).obligations
+    names = {term.parameters.get("column") for term in lacking if term.code in REPLACEMENTS}
+    return tuple(name for name in made.body.content.columns if column_as_written(name).casefold() in names)

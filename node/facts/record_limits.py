@@ -1,0 +1,67 @@
+"""Checks whether steps and policies fit into the records of an edition, and says in words what there is too much of."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client.problems import Refused
+from comity.node.messages.escaping import word
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.editions import BOUNDS, Edition, Excess, excess
+from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
+from comity.protocol.writing.encoding import encode
+
+_SAID: Final = {
+    "classes": "it makes {count} assets at once, and the coalition's rules allow {most}",
+    "column_chars": "the name of a column has {count:,} characters, and the coalition's rules allow {most:,}",
+    "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
+    "columns": "a table has {count} columns, and the coalition's rules allow {most}",
+    "crossings": "an asset is made from {count} assets of other coalitions, and the coalition's rules allow {most}",
+    "each_version": "a release has each_version, and the coalition's rules do not know it yet",
+    "recognises": "it recognises a coalition, and the coalition's rules do not know vouchers yet",
+    "sealed": "it seals data, and the coalition's rules do not know sealing yet",
+    "tables": "it has tables for pooled queries, and the coalition's rules do not know them yet",
+    "inputs": "an asset is made from {count} versions, each partition counted, and the coalition's rules allow {most}",
+}
+_ROOM: Final = 16_384
+"""Bytes that a record needs beside its lists: for ids, names and a signature."""
+
+
+def require_bounds(intent: Intent, edition: Edition) -> None:
+    """Check that the members can read an intent and what is made under it.
+
+    Raises:
+        Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
+    """
+    found = excess(intent, edition)
+    if found is not None:
+        raise Refused(
+            "intent_unwritable", f"the step is too large: {in_words(found)}", 422, _hint(intent, edition)
+        )
+    longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
+    read = 34 * len(intent.inputs())
+    for size, most, what in (
+        (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns and inputs"),
+        (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
+    ):
+        if size > most - _ROOM:
+            said = f"the step is too large: {what} take {size:,} bytes in a record, and {most - _ROOM:,} fit"
+            raise Refused("intent_unwritable", said, 422, _hint(intent, edition))
+
+
+def in_words(excess: Excess) -> str:
+    """The parts of an intent or a policy that can be too many or too long."""
+    return _SAID[excess.what].format(count=excess.count, most=excess.most)
+
+
+def _hint(intent: Intent, edition: Edition) -> str:
+    if edition < max(BOUNDS) and excess(intent, max(BOUNDS)) is None:
+        return (
+            "the members can allow it: when all nodes run this version of Comity, `comity coalition upgrade` drafts"
+            " an epoch with wider limits; or make it in smaller parts"
+        )
+    return "make it in smaller parts: fewer assets or partitions in one step"
+
+
+def upgrade_hint(coalition: str) -> str:
+    return f"when all of its nodes run this version of Comity: comity coalition upgrade --coalition {word(coalition)}"

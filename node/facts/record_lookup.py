@@ -1,0 +1,132 @@
+"""Finds the record that a person names: by an asset, by an id, or by the beginning of an id."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client.problems import Refused, first_of
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.facts.assets import asset_id
+from comity.node.facts.automation_credentials import usual_realm
+from comity.node.store.rows import Head
+from comity.protocol.writing.identifiers import DIGEST_BYTES
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_answers import NamedRecord
+ID_DIGITS_MIN: Final = 6
+"""The shortest beginning of an id, in digits."""
+IDS_LISTED_MAX: Final = 8
+"""The number of records with the same beginning that an answer names. Two are enough to ask for more digits."""
+_HEX: Final = frozenset("0123456789abcdef")
+LOOKED_THROUGH_MAX: Final = 500
+"""The number of versions to look through for names."""
+NEAR_FROM: Final = 0.75
+"""How alike two names have to be, from 0 to 1. Many begin with the same folder."""
+
+
+def is_whole_id(text: str) -> bool:
+    return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
+
+
+def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
+    """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
+
+    Raises:
+        Refused: `not_found`: several records match.
+    """
+    if not _is_beginning(name):
+        return None
+    found = ids_from(core, name)
+    if len(found) > 1:
+        kinds = ", ".join(sorted({each["kind"].replace("_", " ") for each in found}))
+        what = f"several ids begin with {name}. They are of these kinds: {kinds}"
+        raise Refused("not_found", what, 404, "give more digits")
+    return found[0] if found else None
+
+
+def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
+    """The records whose id begins with these digits, a few at most.
+
+    Raises:
+        Refused: `form_invalid`: the text cannot be the beginning of an id.
+    """
+    digits = 2 * DIGEST_BYTES
+    if not ID_DIGITS_MIN <= len(beginning) <= digits or not _HEX.issuperset(beginning):
+        raise Refused(
+            "form_invalid", f"an id has {digits} hex digits. Give at least the first {ID_DIGITS_MIN}", 422
+        )
+    first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
+    return [{"id": i.hex(), "kind": kind} for i, kind in core.store.ids(first, last, IDS_LISTED_MAX)]
+
+
+def slots_of(core: CoalitionCore, name: str) -> list[Head]:
+    """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
+    return standing_heads(core, asset_id(core, name), realm=usual_realm(core))
+
+
+def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
+    """The record that a text names: an asset's newest promoted actuation, or an id or its beginning.
+
+    Args:
+        name: an asset, perhaps with its partition, as in `orders@2026-12-01`, or an id.
+        partition: the partition of the asset; None if it has only one.
+
+    Raises:
+        Refused: `not_found`, or `partition_missing` if there are several partitions and none is named.
+    """
+    if partition is None and "@" in name:
+        name, _, partition = name.partition("@")
+    slots = slots_of(core, name)
+    if not slots and partition is None and "/" not in name:
+        # Another member may hold a record that this node lacks.
+        if is_whole_id(name):
+            return bytes.fromhex(name)
+        if (found := named_by_id(core, name)) is not None:
+            return bytes.fromhex(found["id"])
+    asset = asset_id(core, name)
+    chosen = [slot for slot in slots if partition in (None, slot.partition)]
+    if len(chosen) == 1:
+        return chosen[0].actuation
+    if chosen:
+        what = f"{asset} has {len(slots)} partitions here: {partitions_listed(slots)}"
+        raise Refused("partition_missing", what, 409, "name one with --partition KEY")
+    if slots:
+        what = f"nothing of the partition {partition!r} of {asset} is known here"
+        hint = f"this node knows {partitions_listed(slots)}"
+        if not any(slot.partition for slot in slots):
+            hint = "the asset has no partitions: leave the partition out"
+        raise Refused("not_found", what, 404, hint)
+    raise Refused(
+        "not_found", f"this node has no record of how {asset} was made", 404, _hint(core, name, asset)
+    )
+
+
+def partitions_listed(heads: Sequence[Head]) -> str:
+    """The partitions of some versions, for a message."""
+    return first_of(
+        [repr(head.partition) if head.partition else "data without a partition" for head in heads]
+    )
+
+
+def _is_beginning(text: str) -> bool:
+    return ID_DIGITS_MIN <= len(text) <= 2 * DIGEST_BYTES and _HEX.issuperset(text)
+
+
+def _hint(core: CoalitionCore, name: str, asset: str) -> str:
+    domain, _, path = asset.partition("/")
+    made = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
+    paths = {head.asset.partition("/")[2] for head in made}
+    if near := difflib.get_close_matches(path, sorted(paths), n=1, cutoff=NEAR_FROM):
+        return f"did you mean {domain}/{near[0]}?"
+    if core.holdings.epoch.writer_of(name) is None:
+        tried = "this node holds no record whose id begins so. " if _is_beginning(name) else ""
+        return (
+            f"{tried}The asset was never made under a decision, or it is a partner's. Name a partner's asset with its"
+            " member, such as clinic-north.example/released"
+        )
+    if core.holdings.epoch.writer_of(asset) == core.identity.member:
+        return "the asset was never made under a decision"
+    return "the nodes of its maker and of its readers hold it. Ask there, or let a step read it here"

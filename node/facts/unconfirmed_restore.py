@@ -1,0 +1,78 @@
+"""Refuses the requests that rest on a list or a credential from before a restore, until the operator confirms.
+
+Functions of the core. `comity.node.core.restored_credentials` says which credentials wait.
+
+Spec: docs/spec/crossing.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.machines.records_for_ask import chain_of
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.toml_values import date_of
+
+
+def waiting(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
+    """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
+    backup = next((each.backup for each in reversed(core.restored.read())), 0)
+    said = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
+    hint = f"{renewal}, or have the operator confirm the restore: {core.restored.command}"
+    return Refused("restore_unconfirmed", said, 409, hint)
+
+
+def term_of(refusal: Refused) -> TermForm:
+    return TermForm(refusal.code, message=f"{refusal.message}; {refusal.hint}")
+
+
+def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
+    """Refuse a credential that the node has set aside after a restore.
+
+    Raises:
+        Refused: `restore_unconfirmed`; `credential_missing` if it counts as revoked or suspended.
+    """
+    if not core.holdings.sets_aside(credential):
+        return
+    for link in chain_of(credential, core.holdings):
+        if state := core.restored.state_of(link):
+            said = (
+                f"the credential of {link.body.subject} counts as {state} in {core.name}: this node was restored from"
+                f" a backup, and another credential of the same holder was {state} since"
+            )
+            raise Refused("credential_missing", said, 422, "issue a new one: comity credential issue --help")
+    if (old := core.restored.waiting_link(credential)) is not None:
+        doubt = f"the credential of {old.body.subject} may have been revoked or suspended since"
+        raise waiting(core, doubt, "issue the credential again")
+
+
+def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
+    """Refuse an approval, a ticket or a delegation under such a credential. Anybody may still object.
+
+    Raises:
+        Refused: as `require_confirmed`.
+        DecodeError: the body of the record is malformed.
+    """
+    header = record.header
+    if header.authority is None or record.kind.is_adverse(header.outcome):
+        return
+    if core.holdings.sets_aside(header.authority) and getattr(decode_body(record), "claim", "") != DECLINED:
+        require_confirmed(core, header.authority)
+
+
+def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[TermForm]:
+    """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
+    if not wanted or core.restored.unconfirmed() is None:
+        return []
+    now, held = core.clock.now(), core.holdings.every(Credential)
+    approvers = (each.id for each in held if "approve" in each.body.actions and now < each.body.not_after)
+    if not any(map(core.restored.waiting_link, approvers)):
+        return []
+    doubt = "approvals under credentials from before do not count yet"
+    return [term_of(waiting(core, doubt, "issue the approver's credential again"))]

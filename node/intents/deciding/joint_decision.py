@@ -1,0 +1,277 @@
+"""Joins the answers of the coalitions that decide on one step. Nothing is written here; `decisions` acts on the result.
+
+Spec: docs/spec/crossing.md section 3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final, TypeAlias, TypeVar
+
+import msgspec
+
+from comity.attestation.machines.pending_intent import Pursuit
+from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import crossed_by
+from comity.node.facts.answers import PERMITTED, UNSETTLED, WITHDRAWN
+from comity.node.messages.terms import cause_form
+from comity.protocol.bodies.execution import Claim, ItemClass
+from comity.protocol.bodies.outcome import (
+    Cause,
+    Extent,
+    Obligation,
+    Outcome,
+    full_extent,
+    indices_of,
+    meet,
+    ranges_of,
+    union,
+)
+from comity.protocol.deciding.column_classes import KEY_BYTES
+from comity.protocol.deciding.value_obligations import LISTS
+from comity.protocol.writing.spelling import column_as_written
+
+T = TypeVar("T")
+Place: TypeAlias = tuple[str, str]
+"""An asset and a partition."""
+PATIENCE_S: Final = 15
+"""How long permitted outputs wait for others whose coalition has no quorum in reach. A node restarts in less."""
+_VOTES: Final = ("refuse", "defer", "restrict", "execute")
+
+
+@dataclass(frozen=True)
+class Decided:
+    """The intent of a step in one coalition, with the answer of that coalition alone."""
+
+    core: CoalitionCore
+    pursuit: Pursuit
+    answer: StepAnswer
+
+    @cached_property
+    def asked(self) -> frozenset[Place]:
+        """The outputs that the coalition decides on."""
+        classes = self.pursuit.intent.body.classes
+        return frozenset((group.asset, item.partition) for group in classes for item in group.items)
+
+    @property
+    def open(self) -> frozenset[Place]:
+        """The outputs that the coalition has neither permitted nor refused yet."""
+        return self.asked if self.answer.outcome in UNSETTLED else places_of(self.answer.left_waiting)
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether its votes may come soon."""
+        is_recent = self.core.clock.now() < self.pursuit.intent.header.at + PATIENCE_S
+        return self.pursuit.standing == "asking" or (self.pursuit.standing == "held" and is_recent)
+
+
+def places_of(outputs: Iterable[PermittedOutput | SlotForm]) -> frozenset[Place]:
+    return frozenset((output.asset, output.partition) for output in outputs)
+
+
+def answer_of(decided: Sequence[Decided], *, by_asset: bool) -> StepAnswer:
+    """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
+    said = [each.answer for each in decided]
+    permitted, waiting = _met(decided)
+    outcome = _outcome(decided, permitted, waiting)
+    goes_on, waits = outcome in PERMITTED, outcome in UNSETTLED
+    return replace(
+        said[0],
+        intent=said[0].intent if goes_on else _leading(said, outcome)[0].intent,
+        outcome=outcome,
+        outputs=list(permitted.values()) if goes_on else [],
+        permit="",
+        expires=0,
+        causes=_causes(said, outcome),
+        needs=distinct(need for each in said for need in each.needs) if waits else [],
+        votes=_votes(said),
+        left_waiting=[SlotForm(*place) for place in sorted(waiting)] if goes_on else [],
+        left_out=[out for each in said for out in each.left_out] if by_asset or not waits else [],
+        attest=not goes_on and any(each.attest for each in said),
+        records_unbound=all(each.records_unbound for each in said),
+        holds_sources=any(each.holds_sources for each in said),
+    )
+
+
+def _met(decided: Sequence[Decided]) -> tuple[dict[Place, PermittedOutput], set[Place]]:
+    """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
+    permitted = met_outputs([each.asked for each in decided], [each.answer.outputs for each in decided])
+    waiting = {place for each in decided for place in each.open}
+    for decision in decided:
+        refused = decision.asked - decision.open - places_of(decision.answer.outputs)
+        waiting -= refused
+    # An output needs the outputs that it is made from. Its coalition cannot know that another one has left one out.
+    parents = _parents(decided)
+    while True:
+        made = {asset for asset, _ in permitted}
+        orphans = [(asset, partition) for asset, partition in permitted if not parents[asset] <= made]
+        if not orphans:
+            return permitted, waiting
+        awaited = {asset for asset, _ in waiting}
+        for asset, partition in orphans:
+            del permitted[asset, partition]
+            if parents[asset] & awaited:
+                waiting.add((asset, partition))
+
+
+def _parents(decided: Sequence[Decided]) -> dict[str, set[str]]:
+    """The outputs of a step that each of its outputs is made from, also across a border."""
+    groups = [group for each in decided for group in each.pursuit.intent.body.classes]
+    made = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
+    parents: dict[str, set[str]] = {group.asset: set() for group in groups}
+    for decision in decided:
+        intent = decision.pursuit.intent
+        crossed = crossed_by(decision.core, intent.id)
+        for group in intent.body.classes:
+            slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
+            parents[group.asset].update(intent.body.classes[i].asset for i in group.parents)
+            parents[group.asset].update(slot[1] for slot in slots if slot[1:] in made)
+    return parents
+
+
+def _outcome(
+    decided: Sequence[Decided], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
+) -> StepOutcome:
+    unsettled = {each.answer.outcome for each in decided} & UNSETTLED
+    is_indivisible = decided[0].pursuit.together
+    is_worth_waiting = not permitted or is_indivisible or any(each.is_expected for each in decided)
+    if waiting and unsettled and is_worth_waiting:
+        return "held" if "held" in unsettled else "defer"
+    if not permitted:
+        return "refuse"
+    is_whole = all(each.asked <= permitted.keys() for each in decided)
+    return (
+        "execute" if is_whole and all(each.mode == "execute" for each in permitted.values()) else "restrict"
+    )
+
+
+def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
+    """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
+    leading = [each for each in answers if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
+    if outcome == "refuse":
+        leading = [each for each in answers if each.outcome == "refuse"] or leading
+    return sorted(leading, key=lambda answer: WITHDRAWN in answer.causes) or answers
+
+
+def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
+    """The causes of the coalitions whose answers have led to an outcome."""
+    causes = distinct(cause for each in _leading(answers, outcome) for cause in each.causes)
+    # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
+    judged = [cause for cause in causes if cause != WITHDRAWN]
+    if outcome != "refuse":
+        return judged
+    if any(each.outcome == "refuse" for each in answers):
+        return judged or causes
+    # No coalition refuses, but their permits have nothing in common.
+    return [*(judged or causes), cause_form(Cause(code="extent_empty"))]
+
+
+def _votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
+    """For each member its lowest vote in any coalition. A missing vote is the lowest."""
+
+    def rank(vote: str) -> int:
+        return _VOTES.index(vote) if vote in _VOTES else -1
+
+    members = sorted({member for each in answers for member in each.votes})
+    return {m: min((each.votes[m] for each in answers if m in each.votes), key=rank) for m in members}
+
+
+def distinct(terms: Iterable[T]) -> list[T]:
+    """Forms in their order, each once."""
+    return list({msgspec.json.encode(term): term for term in terms}.values())
+
+
+def met_outputs(
+    asked: Sequence[frozenset[Place]], outputs: Sequence[Iterable[PermittedOutput]]
+) -> dict[Place, PermittedOutput]:
+    """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
+    given = [{(each.asset, each.partition): each for each in listed} for listed in outputs]
+    met: dict[Place, PermittedOutput] = {}
+    known: dict[tuple[int, ...], PermittedOutput | None] = {}
+    for place in dict.fromkeys(place for each in given for place in each):
+        some = [each[place] for each in given if place in each]
+        if len(some) == sum(place in places for places in asked):
+            # The items of one claim share their list of columns, and there may be thousands of each.
+            claims = tuple(id(each.columns) for each in some)
+            if claims not in known:
+                known[claims] = _both(some)
+            if (output := known[claims]) is not None:
+                met[place] = replace(output, partition=place[1])
+    return met
+
+
+def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
+    """The meet of what several coalitions permit of one output; None if no column is left."""
+    declared = next((each.columns for each in some if each.columns), list[str]())
+    columns = declared
+    for part in some:
+        columns = part.allowed(columns)
+    if declared and not columns:
+        return None
+    is_all = all(each.all_columns and len(each.columns) in (0, len(columns)) for each in some)
+    withheld, digits = "".join(each.withheld_keys for each in some), 2 * KEY_BYTES
+    keys = {withheld[at : at + digits] for at in range(0, len(withheld), digits)}
+    return replace(
+        some[0],
+        mode="execute" if is_all and all(each.mode == "execute" for each in some) else "restrict",
+        columns=columns,
+        all_columns=is_all,
+        obligations=distinct(term for each in some for term in each.obligations),
+        withheld_keys="" if columns else "".join(sorted(keys)),
+        exempt=[
+            name for output in some for name in output.exempt if all(other.allowed([name]) for other in some)
+        ],
+        classed=distinct(keys for each in some for keys in each.classed),
+        ended={name: given for each in some for name, given in each.ended.items()},
+        copied=[name for output in some for name in output.copied],
+        unbound=all(each.unbound for each in some),
+    )
+
+
+def narrower_claims(
+    decided: Sequence[Decided], outputs: Sequence[PermittedOutput]
+) -> Iterator[tuple[Decided, tuple[Claim, ...]]]:
+    """The permits that allow more than the meet, each with the claims that it has to have instead."""
+    permitted = {(output.asset, output.partition): output for output in outputs}
+    claimed = [
+        (each, each.pursuit.intent.body.classes, permit.body.claims)
+        for each in decided
+        if (permit := each.pursuit.standing_permit) is not None
+    ]
+    obligations: dict[str, tuple[Obligation, ...]] = {}
+    for _, classes, claims in claimed:
+        for claim in claims:
+            asset = classes[claim.index].asset
+            # A class means something only beside its own state. Every record has to name a list, for withdrawals.
+            shared = tuple(
+                term for term in claim.obligations if "class" not in term.parameters or term.code in LISTS
+            )
+            obligations[asset] = union(obligations.get(asset, ()), shared)
+    for decision, classes, claims in claimed:
+        narrower = tuple(_narrowed(claim, classes[claim.index], permitted, obligations) for claim in claims)
+        if narrower != claims:
+            yield decision, narrower
+
+
+def _narrowed(
+    claim: Claim,
+    group: ItemClass,
+    permitted: Mapping[Place, PermittedOutput],
+    obligations: Mapping[str, tuple[Obligation, ...]],
+) -> Claim:
+    """A claim with only the items and columns of the meet, and the obligations of all coalitions.
+
+    A claim without an item in the meet stays as it is. `decisions.require_permitted` lets nothing of it begin.
+    """
+    places = {i: (group.asset, group.items[i].partition) for i in indices_of(claim.extent.items)}
+    items = {i for i, place in places.items() if place in permitted}
+    if not items:
+        return claim
+    kept = set(permitted[places[min(items)]].columns)
+    columns = {i for i, name in enumerate(group.columns) if column_as_written(name) in kept}
+    allowed = Outcome(claim.mode, Extent(ranges_of(items), ranges_of(columns)), obligations[group.asset])
+    met = meet(claim.outcome(), allowed, full_extent(len(group.items), len(group.columns)))
+    return msgspec.structs.replace(claim, mode=met.mode, extent=met.extent, obligations=met.obligations)

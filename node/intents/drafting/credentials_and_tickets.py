@@ -1,0 +1,218 @@
+"""Finds the credential and the launch ticket under which a step is asked for.
+
+Both belong to one coalition. If several decide on a step, the same key needs a credential in each, and signs a ticket
+for each.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import contextlib
+from dataclasses import dataclass, replace
+from typing import Final
+
+from comity.node.client.forms import StepForm
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.automation_credentials import automation_in, automation_of, realm_under, usual_realm
+from comity.node.facts.revocations import state_of
+from comity.node.facts.unconfirmed_restore import require_confirmed
+from comity.node.messages.escaping import word
+from comity.protocol.bodies.execution import LaunchTicket, RunReference
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.launch_tickets import tickets_in
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import RECORD_BYTES_MAX
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.writing.verified import VerifiedRecord
+
+PREVIEW: Final = "preview/"
+"""The beginning of the realm of each preview."""
+
+
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """The values of the node's configuration for a step that does not name its own."""
+
+    purpose: str
+    credential: bytes | None
+
+
+def defaults_in(core: CoalitionCore, defaults: Defaults) -> Defaults:
+    """The defaults for one of several coalitions, each of which has its own credential for automation."""
+    return replace(defaults, credential=automation_of(core)) if core.coalitions.are_several else defaults
+
+
+def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
+    """The realm in which a step with this credential or ticket will work, unless it does so in a less harmful way.
+
+    A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
+    """
+    if credential.startswith(PREVIEW):
+        return credential
+    named = None
+    with contextlib.suppress(Refused):
+        named = id_in_form(credential, "credential") if credential else _signed_under(core, ticket)
+    record = (
+        core.coalitions.holder(named, core).holdings.get(named, Credential) if named is not None else None
+    )
+    if record is None:
+        return usual_realm(core)
+    return realm_under(record.body)
+
+
+def _tickets(text: str) -> list[SignedRecord]:
+    try:
+        data = base64.b64decode(text, validate=True)
+        if len(data) > RECORD_BYTES_MAX:
+            raise DecodeError("too long")
+        return tickets_in(data)
+    except (binascii.Error, ValueError, DecodeError) as exc:
+        raise Refused("ticket_unreadable", f"the launch ticket is not a record: {exc}", 422) from exc
+
+
+def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
+    """The ticket for a coalition among those of a run, or else the first."""
+    tickets = _tickets(text) if text else []
+    return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
+
+
+def _signed_under(core: CoalitionCore, text: str) -> bytes | None:
+    ticket = _ticket_for(core, text)
+    return ticket.header.authority if ticket is not None else None
+
+
+def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord | None:
+    """The launch ticket of a run in one coalition, verified. None if it has only tickets for others of this node.
+
+    Raises:
+        Refused: `ticket_unreadable`, `ticket_unverified`, `ticket_used`.
+    """
+    record = _ticket_for(core, text)
+    if record is None or any(
+        record.header.coalition == each.coalition for each in core.coalitions.beside(core)
+    ):
+        return None
+    if record.header.kind != "launch_ticket":
+        raise Refused(
+            "ticket_unreadable", f"a record of kind {record.header.kind} is not a launch ticket", 422
+        )
+    admission = core.admit([record])
+    if admission.rejected or admission.parked:
+        reason = str(admission.rejected[0][1]) if admission.rejected else "its credential is not known here"
+        raise Refused("ticket_unverified", reason, 422)
+    verified = core.holdings.get(record.id, LaunchTicket)
+    if verified is not None and not verified.body.run:
+        first = core.holdings.launches.first_run(core.identity.member, record.id)
+        if first is not None and first != run.run:
+            raise Refused(
+                "ticket_used",
+                f"the launch ticket was used for run {first} already",
+                hint="a ticket is for one run: launch the run anew with `comity launch`, or remove the tag"
+                " comity/ticket",
+            )
+    return record
+
+
+def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> VerifiedRecord[Credential]:
+    """The credential that a step names, that of its ticket, or else the default.
+
+    Raises:
+        Refused: `credential_missing`, `credential_unknown`, `restore_unconfirmed`.
+    """
+    wanted = _signed_under(core, form.ticket)
+    if form.credential:
+        wanted = _credential_named(core, form.credential)
+    wanted = defaults.credential if wanted is None else _counterpart(core, wanted)
+    if wanted is None:
+        raise Refused(
+            "credential_missing",
+            "the step names no credential and this node has no automation credential for production"
+            + _in(core),
+            422,
+            f"issue one: comity credential issue{_option(core)} --kind automation --node-key --subject NAME --class"
+            " CLASS; a run of a preview has to name the preview's credential",
+        )
+    record = core.holdings.get(wanted, Credential)
+    if record is None:
+        raise Refused(
+            "credential_unknown",
+            f"this node holds no credential {wanted.hex()[:16]}",
+            422,
+            "`comity credential list` shows the credentials that it holds",
+        )
+    require_confirmed(core, record.id)
+    return record
+
+
+def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
+    """A credential of this coalition for the holder of one of another coalition: the same subject, key and realm.
+
+    The credential for automation never takes its place, because it may allow what the holder may not.
+    """
+    holder = core.coalitions.holder(credential, core)
+    named = holder.holdings.get(credential, Credential) if holder is not core else None
+    if named is None:
+        return credential
+    wanted, now = named.body, core.clock.now()
+    same = [
+        each
+        for each in core.holdings.every(Credential)
+        if (each.member, each.body.subject, each.body.key) == (named.member, wanted.subject, wanted.key)
+        and realm_under(each.body) == realm_under(wanted)
+        and each.body.not_before <= now < each.body.not_after
+        and not state_of(core, each)
+    ]
+    if not same or state_of(holder, named):
+        where = holder if same else core
+        raise Refused(
+            "credential_missing",
+            f"{wanted.subject} has no credential in force{_in(where)}",
+            422,
+            f"give the same subject and key one: {_issuing(where, named)}",
+        )
+    return max(
+        same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
+    ).id
+
+
+def _issuing(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
+    """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
+    body, realm = like.body, realm_under(like.body)
+    words = [
+        f"comity credential issue{_option(core)} --subject {word(body.subject)} --kind {body.subject_kind}",
+        "--class CLASS",
+        "--node-key" if body.key == core.identity.author.signer.public else "--public FILE",
+        "--read PATTERN" if body.subject_kind == "agent" else "--asset PATTERN",
+    ]
+    if realm != PRODUCTION:
+        words.append(f"--realm {word(realm)}")
+    if like.header.authority is not None:
+        words.append("--under CREDENTIAL --key KEY")
+    return " ".join(words)
+
+
+def _in(core: CoalitionCore) -> str:
+    return f" in {core.name}" if core.coalitions.are_several else ""
+
+
+def _option(core: CoalitionCore) -> str:
+    return f" --coalition {word(core.name)}" if core.coalitions.are_several else ""
+
+
+def _credential_named(core: CoalitionCore, text: str) -> bytes:
+    """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
+    if not text.startswith(PREVIEW):
+        return id_in_form(text, "credential")
+    found = automation_in(core, text)
+    if found is None:
+        name = word(text.removeprefix(PREVIEW))
+        raise Refused(
+            "credential_missing",
+            f"this node has no credential in force for {text!r:.80}{_in(core)}",
+            422,
+            f"the preview has ended or was never started: comity preview start {name}{_option(core)} --class CLASS",
+        )
+    return found

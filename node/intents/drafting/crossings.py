@@ -1,0 +1,424 @@
+"""Writes the share of a step for each coalition that decides on it. All that a coalition learns of the others is here.
+
+A version that a coalition has no record of crosses as its governance state, without its name, content or lineage.
+
+Spec: docs/spec/crossing.md section 2.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.judgement.case import Fault
+from comity.attestation.judgement.explain import supposing
+from comity.attestation.judgement.inherited_classes import EVERY, Classed, inherited, packed, unpacked
+from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import Input, Parent, with_obligations
+from comity.attestation.judgement.recognition import translated
+from comity.attestation.machines.invalidation import against
+from comity.attestation.machines.vouching import Examiner, stated
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.request import Request
+from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.core.vouching import carried_from, lets_enter, recognitions_in
+from comity.node.facts.assets import governance_in
+from comity.node.facts.record_limits import upgrade_hint
+from comity.node.facts.sealing import seals
+from comity.node.facts.versions import require_up_to_date
+from comity.node.intents.drafting.column_notes import copies_counted, with_copied_sources
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
+from comity.node.intents.drafting.deciding_coalitions import Division, Version
+from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
+from comity.node.intents.drafting.lists import require_periods_known
+from comity.node.intents.drafting.purposes import common_purpose
+from comity.node.messages.escaping import word
+from comity.node.messages.terms import cause_form
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation, Crossing, Vouched
+from comity.protocol.bodies.outcome import union
+from comity.protocol.deciding.column_classes import column_key, keys_of
+from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.relied_records import lineage_of
+from comity.protocol.deciding.value_obligations import PERIOD
+from comity.protocol.deciding.vouchers import Destination, ToVouch, origin_of, stands_for
+from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.writing.verified import VerifiedRecord
+
+ROUNDS_MAX: Final = 16
+"""Borders that the data of one step cross in a row, from one of its outputs to the next."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Data:
+    """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns.
+
+    If they come from a recognised coalition, `versions` are the ids of their records there.
+    """
+
+    slots: tuple[Slot, ...]
+    state: GovernanceState
+    columns: Mapping[str, frozenset[bytes]]
+    marked: bool = False
+    vouched: Vouched | None = None
+    versions: tuple[bytes, ...] = ()
+
+
+def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
+    """The share of each coalition that decides on a step.
+
+    Raises:
+        Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
+    """
+    purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
+    given = {each.name: getattr(step.form, each.name) for each in fields(StepForm)}
+    whole = replace(Share(**given), purpose=purpose, purpose_known=is_known)
+    border = _Border(step, purpose)
+    for _ in range(ROUNDS_MAX):
+        shares = {core: border.share(core, whole) for core in step.deciders}
+        if not border.foresee(shares, defaults):
+            return shares
+    said = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
+    raise Refused("crossing_not_possible", said, 422, "run it in smaller parts: fewer assets in one step")
+
+
+class _Border:
+    """The data of one step as they cross."""
+
+    def __init__(self, step: Division, purpose: str) -> None:
+        self._step, self._purpose = step, purpose
+        self._inputs: dict[tuple[CoalitionCore, str], list[_Data]] = {}
+        self._checked: set[tuple[CoalitionCore, str]] = set()
+        self._parents: dict[str, _Data] = {}
+        """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
+
+    def share(self, core: CoalitionCore, whole: Share) -> Share:
+        outputs = {asset: each for asset, each in self._step.outputs.items() if core in each.deciders}
+        read = sorted({name for output in outputs.values() for name in output.inputs})
+        inputs = [entry for name in read for entry in self._known(core, name)]
+        forms = [form for output in outputs.values() for form in output.forms]
+        crossings: dict[str, tuple[Crossing, ...]] = {}
+        crossed: dict[bytes, tuple[Slot, ...]] = {}
+        vouchable: set[bytes] = set()
+        for asset, output in outputs.items():
+            data = [each for name in sorted(output.inputs) for each in self._crossing(core, name, asset)]
+            data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
+            if data:
+                _require_agreed(core, asset, self._purpose, data)
+                _require_sealed(core, asset, data)
+                made = {_origin(core, each): each for each in data}
+                copies = (copy for copy in copies_counted(core, whole) if copy.asset == asset)
+                notes = with_copied_sources(governance_in(core), output.forms[0].column_notes, copies)
+                crossings[asset] = tuple(
+                    _crossed(core, origin, made[origin], output.forms, notes) for origin in sorted(made)
+                )
+                crossed |= {origin: each.slots for origin, each in made.items()}
+                vouchable.update(_vouchable(core, asset, self._purpose, data))
+        is_whole = len(outputs) == len(self._step.outputs)
+        return replace(
+            whole,
+            outputs=forms,
+            inputs=inputs,
+            crossings=crossings,
+            crossed=crossed,
+            vouchable=frozenset(vouchable),
+            is_whole=is_whole,
+        )
+
+    def _known(self, core: CoalitionCore, asset: str) -> list[InputForm]:
+        """The slots of an input for which a coalition has to rely on its own records."""
+        slots = self._step.inputs[asset]
+        if _is_of_partner(core, asset):
+            return [entry for entry, _ in slots]
+        # Partitions that were never made are not missing, if others were.
+        is_made = bool(self._step.versions(asset))
+        return [
+            entry
+            for entry, version in slots
+            if (core in version.records if version is not None else not (is_made and entry.partition))
+        ]
+
+    def _crossing(self, core: CoalitionCore, asset: str, output: str) -> list[_Data]:
+        """The versions of an input that cross into a coalition."""
+        if _is_of_partner(core, asset):
+            return []
+        versions = [each for each in self._step.versions(asset) if core not in each.records]
+        for version in versions:
+            self._require_sound(version, output)
+        if (core, asset) not in self._inputs:
+            alike: dict[bytes, list[_Data]] = {}
+            recognised = carried_from(core)
+            for data in (_of_version(each, core, recognised) for each in versions):
+                classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
+                alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
+                    data
+                )
+            self._inputs[core, asset] = [each for some in alike.values() for each in _joined(some)]
+        return self._inputs[core, asset]
+
+    def _require_sound(self, version: Version, output: str) -> None:
+        """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
+        _, asset, partition, _ = version.slot
+        made = self._step.outputs[output]
+        for core in version.records.keys() - made.deciders:
+            require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, made.forms))
+            if (core, f"{asset}@{partition}") not in self._checked:
+                self._checked.add((core, f"{asset}@{partition}"))
+                _require_lineage(core, version.records[core])
+
+    def foresee(self, shares: Mapping[CoalitionCore, Share], defaults: Defaults) -> bool:
+        """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
+        outputs = self._step.outputs
+        crossing = {
+            n for each in outputs.values() for n in each.parents if not each.deciders <= outputs[n].deciders
+        }
+        found: dict[str, list[_Data]] = {}
+        for core, share in shares.items():
+            if any(core in outputs[name].deciders for name in crossing):
+                for asset, data in _foreseen(core, share, defaults_in(core, defaults)):
+                    found.setdefault(asset, []).append(data)
+        before, self._parents = self._parents, {n: _merged(found[n]) for n in crossing & found.keys()}
+        return self._parents != before
+
+
+def _require_lineage(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> None:
+    for unmet in unmet_by(Request("read", core, [(core, made)])):
+        hint = unmet.hint or f"comity why {word(made.body.asset)}"
+        raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
+
+
+def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
+    """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
+    is_others = core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
+    return is_others and governance_in(core).governs(asset)
+
+
+def _joined(alike: list[_Data]) -> Iterator[_Data]:
+    """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
+    alike, most = (
+        sorted(alike, key=lambda batch: batch.slots),
+        VOUCHED_MAX if alike[0].vouched else len(alike),
+    )
+    for some in (alike[at : at + most] for at in range(0, len(alike), most)):
+        versions = tuple(sorted(i for each in some for i in each.versions))
+        yield replace(some[0], slots=tuple(each.slots[0] for each in some), versions=versions)
+
+
+def _of_version(version: Version, into: CoalitionCore, recognised: Sequence[CoalitionCore]) -> _Data:
+    """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
+    found: list[_Data] = []
+    lower, vouched = next((each for each in recognised if each in version.records), None), None
+    for core, state in version.states().items():
+        made = version.records[core]
+        relied, _ = lineage_of((made.id,), core.holdings.get)
+        spoken = (
+            against(core.holdings, made, core.clock.now()) if core.holdings.adverse_about({made.id}) else None
+        )
+        classed = inherited(governance_in(core), [Input(made, state)], relied)
+        data = _Data((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
+        if core is lower:
+            vouched = Vouched(core.coalition, stated(core.holdings, governance_in(core), Input(made, state)))
+            # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
+            named = _translated(into, vouched).data_classes
+            data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
+        found.append(data)
+    data = replace(_merged(found), vouched=vouched, versions=(version.records[lower].id,) if lower else ())
+    owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
+    return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
+
+
+def _translated(core: CoalitionCore, vouched: Vouched) -> GovernanceState:
+    return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
+
+
+def _examiner(core: CoalitionCore) -> Examiner:
+    return Examiner(core.holdings, governance_in(core), core.identity.member, core.clock.now())
+
+
+def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
+    """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
+    for batch in data:
+        for lower in core.coalitions.beside(core) if batch.vouched is not None else ():
+            if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
+                crossing = ToVouch(batch.versions, batch.vouched.state, asset, purpose)
+                if (objection := _examiner(lower).objection(crossing, core.coalition)) is None:
+                    yield crossing.entry(core.coalition)
+                else:
+                    core.carried.lacks(crossing.entry(core.coalition), objection.cause)
+
+
+def _foreseen(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
+    """The outputs of a share as they will be if they get the approvals that they need."""
+    case = case_of(core, draft(core, share, defaults))
+    judgement = judge(case)
+    if not isinstance(judgement, Fault) and any(each.outcome.needs for each in judgement.classes):
+        needs = union(*(each.outcome.needs for each in judgement.classes))
+        judgement = judge(replace(case, granted=supposing(needs)))
+    if isinstance(judgement, Fault):
+        raise Refused("crossing_not_possible", f"{core.name} cannot judge the step: {judgement.code}", 503)
+    for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
+        # The weight changes with time, and an equal step has to find its intent again.
+        state = msgspec.structs.replace(with_obligations(judged.state, judged.outcome.obligations), weight=0)
+        classed = inherited(case.governance, [Parent(group.asset, judged.outcome, state, marked=False)], {})
+        slots = tuple(
+            (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
+        )
+        yield group.asset, _Data(slots, state, _by_class(classed))
+
+
+def _by_class(classed: Classed) -> dict[str, frozenset[bytes]]:
+    """The keys of the columns of each class, without the assets in which the classes were given."""
+    found: dict[str, frozenset[bytes]] = {}
+    for (name, _), keys in classed.items():
+        found[name] = found.get(name, frozenset[bytes]()) | keys
+    return found
+
+
+def _merged(some: Sequence[_Data]) -> _Data:
+    """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
+    states = [each.state for each in some]
+    state = GovernanceState(
+        tier=max(each.tier for each in states),
+        realm=states[0].realm,
+        owners=tuple(sorted({name for each in states for name in each.owners})),
+        purpose=states[0].purpose,
+        weight=min(each.weight for each in states),
+        data_classes=tuple(sorted({name for each in states for name in each.data_classes})),
+        restrictions=union(*(each.restrictions for each in states)),
+    )
+    if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
+        said = f"{some[0].slots[0][1]} has more than {TERMS_MAX} owners, classes or restrictions in its coalitions"
+        raise Refused("crossing_not_possible", said, 422)
+    names = {name for each in some for name in each.columns}
+    columns = {name: frozenset(key for each in some for key in each.columns.get(name, ())) for name in names}
+    slots = tuple(sorted({slot for each in some for slot in each.slots}))
+    return _Data(slots, state, columns, any(each.marked for each in some))
+
+
+def _origin(core: CoalitionCore, data: _Data) -> bytes:
+    """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
+    if data.vouched is not None:
+        return origin_of(core.coalition, data.versions)
+    return hmac.digest(
+        core.identity.author.salt_key, encode(["crossing", core.coalition, data.slots]), "sha256"
+    )
+
+
+def _crossed(
+    core: CoalitionCore,
+    origin: bytes,
+    data: _Data,
+    forms: Sequence[OutputForm],
+    notes: Sequence[ColumnNoteForm],
+) -> Crossing:
+    """The crossing of some data into an output: the classes of only those columns that the output can have."""
+    governance, declared = governance_in(core), columns_made(core, forms)
+    classed: Classed = defaultdict(set)
+    state, said = data.state, dict[str, frozenset[bytes]]()
+    if data.vouched is not None:
+        here = _translated(core, data.vouched)
+        owners = set(state.owners).difference(data.vouched.state.owners).union(here.owners)
+        state = msgspec.structs.replace(state, owners=tuple(sorted(owners)))
+        said = _by_class(unpacked(governance, here.column_classes))
+    for name in data.columns.keys() | said.keys():
+        keys = data.columns.get(name, frozenset[bytes]()).union(said.get(name, ()))
+        classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
+        classed[name, ""].update(said.get(name, ()))
+        for note in notes:
+            read = {key for source in note.sources for key in keys_of(column_spelled(source))}
+            if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
+                classed[name, ""].add(column_key(column_spelled(note.name)))
+    state = msgspec.structs.replace(state, column_classes=packed(governance, classed))
+    if not core.is_alone:
+        state = msgspec.structs.replace(state, weight=0)
+    asset = data.slots[0][1]
+    is_named = governance.governs(asset) and core.holdings.epoch.writer_of(asset) == core.identity.member
+    return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
+
+
+def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_Data]) -> None:
+    """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
+    if core.holdings.edition < Edition.THIRD:
+        raise Refused(
+            "crossing_not_possible",
+            f"{asset} is derived from data that {core.name} has no record of, and its rules cannot take them in yet",
+            409,
+            upgrade_hint(core.name),
+        )
+    if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
+        require_periods_known(core)
+    outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
+    lacking: list[str] = []
+    for owner in sorted(outside) if not core.is_alone else ():
+        if stands_for(owner):
+            _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
+        elif not lets_enter(core, owner, asset, purpose):
+            lacking.append(owner)
+    if lacking:
+        owner, *others = lacking
+        seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
+        raise Refused(
+            "crossing_not_agreed",
+            f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}"
+            + f". The same holds for {', '.join(others)}" * bool(others),
+            409,
+            f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
+            f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+        )
+
+
+def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Data]) -> None:
+    """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
+    below = {each.coalition: each for each in carried_from(core)}
+    for batch, vouched in ((each, each.vouched) for each in data if each.vouched is not None):
+        lower, inherited_from = (
+            below[vouched.coalition],
+            None if governance_in(core).governs(asset) else batch.state,
+        )
+        if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
+            raise Refused(
+                "crossing_not_possible",
+                f"{asset} is derived from data that {lower.name} seals, and {core.name} does not seal it",
+                409,
+                f"have the members of {core.name} add its data class to `sealed` in their policy",
+            )
+
+
+def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Data]) -> None:
+    """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
+    for batch in (
+        each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
+    ):
+        held: dict[CoalitionCore, list[bytes]] = {}
+        versions = [found for slot in batch.slots for found in core.coalitions.versions_in(slot)]
+        for holder, made in versions:
+            held.setdefault(holder, []).append(made.id)
+        asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]
+        if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
+            # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
+            for version in versions:
+                _require_lineage(*version)
+            for lack in filter(None, (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)):
+                said = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
+                raise Refused("crossing_not_agreed", said, 409, f"comity cause {lack.cause.code}")
+            raise Refused(
+                "crossing_not_agreed",
+                f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"
+                f" that their owners agree to a crossing into {core.name}",
+                409,
+                f"to pool above {core.name}, first give all members there a copy of your own input. Otherwise "
+                * any(core in carried_from(holder) for holder in held)
+                + "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
+                f" publish --type cross --to {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME",
+            )

@@ -1,0 +1,280 @@
+"""Finds the coalitions that decide on each output of a step, in a node that has several.
+
+A coalition decides on an output if its policy covers the output or something that the output is made from. It also
+decides if another of its members owns some of these data, whatever their names are by now.
+
+Spec: docs/spec/crossing.md section 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from graphlib import CycleError, TopologicalSorter
+
+from comity.attestation.judgement.lineage import was_member
+from comity.attestation.machines.releasing import lacking, released
+from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.problems import Refused
+from comity.node.core.coalitions import certificate_end
+from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import OUT
+from comity.node.core.heads import newest_heads
+from comity.node.facts.assets import ADOPTION, asset_id, governance_in
+from comity.node.intents.drafting.drafts import assets_made, require_open
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.vouchers import stands_for
+from comity.protocol.writing.toml_values import date_of
+from comity.protocol.writing.verified import VerifiedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """The newest version of an input, with its record in each coalition that has one."""
+
+    records: dict[CoalitionCore, VerifiedRecord[Actuation]]
+
+    @property
+    def slot(self) -> Slot:
+        made = next(iter(self.records.values()))
+        return made.member, made.body.asset, made.body.partition, made.body.generation
+
+    def states(self) -> dict[CoalitionCore, GovernanceState]:
+        return {core: made.header.governance for core, made in self.records.items() if made.header.governance}
+
+    def seats(self) -> dict[str, list[CoalitionCore]]:
+        """The other owners, each with the coalitions in which it is heard.
+
+        An owner is heard where it is a member, and only the records there say whether it has released its say. If it
+        is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
+        """
+        states, found = self.states(), dict[str, list[CoalitionCore]]()
+        for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
+            own = [core for core in states if was_member(core.holdings.chain, owner)]
+            if not own and any(stands_for(owner, core.coalition) for core in states):
+                # The record in that coalition names the owners themselves.
+                continue
+            if not own and _is_behind_stand_in(owner, states):
+                continue
+            if not own:
+                found[owner] = [core for core in states if not core.is_alone]
+            elif owning := [core for core in own if owner in states[core].owners]:
+                found[owner] = [_successor(core, owner) for core in owning]
+        return found
+
+
+def _is_behind_stand_in(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
+    """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
+    shared = {each for core, state in states.items() if not core.is_alone for each in state.owners}
+    regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
+    return owner not in shared and any(
+        stands_for(each, core.coalition) for core in regions for each in shared
+    )
+
+
+def _others(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
+    return (owner for owner in state.owners if owner != core.identity.member)
+
+
+def _successor(core: CoalitionCore, owner: str) -> CoalitionCore:
+    """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
+    later = core.coalitions.successor_of(core)
+    return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
+
+
+def newest_version(cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str) -> Version | None:
+    """The records that `newest_heads` names; None if no coalition has one."""
+    heads = newest_heads(cores, asset, partition, realm).items()
+    records = {core: made for core, i in heads if (made := core.holdings.get(i, Actuation)) is not None}
+    return Version(records) if records else None
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """One asset that a step makes.
+
+    Attributes:
+        inputs: the inputs of the step that it is made from, by their whole ids.
+        parents: the other outputs of the step that it is made from.
+        deciders: the coalitions that decide on it.
+    """
+
+    forms: list[OutputForm]
+    inputs: frozenset[str]
+    parents: frozenset[str]
+    deciders: frozenset[CoalitionCore] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """A step, divided among the coalitions of a node.
+
+    Attributes:
+        inputs: by asset, the slots that the step reads, each with its newest version if there is one.
+        outputs: by asset, each after its parents.
+        deciders: the coalitions with partners first. Empty if no policy covers the step.
+    """
+
+    form: StepForm
+    realm: str
+    inputs: dict[str, list[tuple[InputForm, Version | None]]]
+    outputs: dict[str, Output]
+    deciders: list[CoalitionCore]
+
+    def versions(self, asset: str) -> list[Version]:
+        return [version for _, version in self.inputs[asset] if version is not None]
+
+
+def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Division:
+    """Divide a step among coalitions.
+
+    Raises:
+        Refused: `governance_missing`; `member_left`: a coalition would have to decide that the organization has left;
+            `owner_departed`; `intent_unwritable`: assets are made from each other.
+    """
+    first = cores[0]
+    require_open(first, form)
+    if (form.orchestrator, form.step) == ADOPTION:
+        form = _with_earlier_versions(cores, form, realm)
+    inputs: dict[str, list[tuple[InputForm, Version | None]]] = {}
+    for entry in form.inputs:
+        asset = asset_id(first, entry.asset)
+        inputs.setdefault(asset, []).append((entry, newest_version(cores, asset, entry.partition, realm)))
+    step = Division(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
+    present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
+    covering = {asset: _covering(cores, asset, output) for asset, output in step.outputs.items()}
+    covered = set[CoalitionCore]().union(*covering.values())
+    if covered.isdisjoint(present):
+        _require_present(covered, present, "covers the step")
+        return step
+    _require_not_dismissed(covered)
+    above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
+    heard_for = {asset: _heard(step.versions(asset), above) for asset in inputs}
+    heard: dict[str, set[CoalitionCore]] = {}
+    deciders: dict[str, set[CoalitionCore]] = {}
+    for asset, output in step.outputs.items():
+        before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
+        heard[asset] = set[CoalitionCore]().union(*before)
+        _require_present(heard[asset], present, f"has members that own data which {asset} is derived from")
+        deciders[asset] = heard[asset] | covering[asset].intersection(present)
+    # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
+    otherwise = [core for core in present if core.is_alone] + [core for core in present if core in covered]
+    outputs = {
+        asset: replace(output, deciders=frozenset(deciders[asset] or otherwise[:1]))
+        for asset, output in step.outputs.items()
+    }
+    deciding = [core for core in present if any(core in output.deciders for output in outputs.values())]
+    _require_certified(deciding)
+    return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_alone))
+
+
+def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> StepForm:
+    """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
+    slots = ((each, asset_id(cores[0], each.asset)) for each in form.outputs)
+    known = [each for each, asset in slots if newest_version(cores, asset, each.partition, realm) is not None]
+    return replace(
+        form,
+        inputs=[InputForm(each.asset, each.partition) for each in known],
+        outputs=[replace(each, reads=[each.asset]) for each in form.outputs],
+    )
+
+
+def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
+    forms: dict[str, list[OutputForm]] = {}
+    ids = assets_made(core, form)
+    for output in form.outputs:
+        forms.setdefault(ids[output.asset], []).append(output)
+    outputs: dict[str, Output] = {}
+    for asset, listed in forms.items():
+        names = next((each.reads for each in listed if each.reads is not None), None)
+        read = frozenset(asset_id(core, name) for name in names or ())
+        outputs[asset] = Output(
+            listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
+        )
+    try:
+        order = TopologicalSorter({asset: output.parents for asset, output in outputs.items()}).static_order()
+        return {asset: outputs[asset] for asset in order}
+    except CycleError as exc:
+        raise Refused(
+            "intent_unwritable", f"assets depend on each other: {', '.join(exc.args[1])}", 422
+        ) from exc
+
+
+def _covering(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set[CoalitionCore]:
+    """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
+    return {
+        core
+        for core in cores
+        if any(map(governance_in(core).governs, (asset, *output.inputs, *output.parents)))
+        or core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
+    }
+
+
+def _heard(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[CoalitionCore]:
+    """The coalitions in which the other owners of some versions are heard.
+
+    Args:
+        above: the coalitions that govern all outputs. In these, a carrier reads its vouched versions like any other
+            member. Otherwise it could pool them only if the data of all regions crossed into its own.
+    """
+    heard: set[CoalitionCore] = set()
+    for version in versions:
+        left = {
+            region
+            for core, state in version.states().items()
+            for region in (version.records if state.vouched and core in above else ())
+            if any(stands_for(each, region.coalition) for each in state.owners)
+            and _is_released(version, region, core)
+        }
+        for owner, seats in version.seats().items():
+            if not seats:
+                said = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
+                raise Refused("owner_departed", said, 409, "join the coalition again that the data came from")
+            heard.update(core for core in seats if core not in left)
+    return heard
+
+
+def _is_released(version: Version, region: CoalitionCore, above: CoalitionCore) -> bool:
+    """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
+    made, governance, now = version.records[region], governance_in(region), region.clock.now()
+    return not any(each.policy.releases for each in governance.bundles) or all(
+        released(above.holdings, version.records[above], member)
+        # A version that was approved by itself can still be declined or outdated.
+        or not ((lacks := lacking(region.holdings, governance, made, member, now)) or lacks.each_version)
+        for member in above.holdings.epoch.members.keys() - {above.identity.member}
+    )
+
+
+def _require_certified(cores: Iterable[CoalitionCore]) -> None:
+    """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
+    for core in cores:
+        if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
+            said = (
+                f"the coalition {core.name} decides on the step, and is out: this node's certificate in it"
+                " ended"
+            )
+            raise Refused(
+                OUT, f"{said} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
+            )
+
+
+def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
+    """Other members must not be able to take their rules off a step without anybody here noticing it."""
+    for core in covering:
+        if core.coalitions.has_dismissed(core):
+            said = f"the coalition {core.name} covers the step, and has dismissed this organization"
+            leave = f"comity coalition leave --at-once --coalition {core.coalition.hex()[:16]}"
+            raise Refused("member_left", said, 409, f"to go on without its rules: {leave}")
+
+
+def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:
+    gone = sorted(core.name for core in needed if core not in present)
+    if gone:
+        raise Refused(
+            "member_left",
+            f"the coalition {gone[0]} {because}, and this organization takes no part in it any more",
+            409,
+            "comity coalition list. Own assets can move under a policy of another coalition",
+        )

@@ -1,0 +1,217 @@
+"""Chooses the least harmful way that serves an intent and would be permitted, and says why.
+
+Signed policy says which ways serve a purpose. The credential says in which realms its holder may act. Within both, the
+node that asks chooses, by the records that it holds. Voters judge the chosen way like any other intent.
+
+Spec: docs/spec/governance.md section 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, Literal, TypeAlias
+
+from comity.attestation.judgement.case import Fault, Grants, Judgement
+from comity.attestation.judgement.judge import judge
+from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.core.intent_state import decode_state
+from comity.node.facts.answers import PERMITTED
+from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.evidence import foreseen
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
+from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
+from comity.node.intents.drafting.purposes import purpose_of
+from comity.node.messages.terms import need_form
+from comity.node.store.rows import IntentRow
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.bodies.outcome import Mode, union
+from comity.protocol.deciding.ways import Way, least_harmful_first, way_in
+
+Tried: TypeAlias = tuple[WayTried, ...]
+
+_STAGED: Final[tuple[Way, ...]] = ("staged",)
+_RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
+
+
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """The draft of an intent in the chosen way, and every way that was considered, the least harmful first.
+
+    `tried` is empty if there was nothing to choose.
+    """
+
+    draft: Draft
+    way: Way
+    tried: Tried = ()
+
+
+def draft_least_harmful(core: CoalitionCore, form: StepForm, defaults: Defaults, tier: int = 0) -> Chosen:
+    """Write the intent of a step in the least harmful way that serves it.
+
+    The choice is:
+    1. the least harmful way that would be permitted, whole or narrowed;
+    2. else the least harmful way that lacks only a person's approval;
+    3. else the most harmful way, whose refusal says the most.
+
+    A step that was asked for before keeps its way, so nothing becomes more harmful while it runs.
+
+    Args:
+        tier: the tier of the context to assume. 0: the tier that the form's own evidence gives.
+
+    Raises:
+        Refused: as `draft`.
+    """
+    if isinstance(form, Share) and form.way is not None:
+        return Chosen(draft(core, form, defaults, form.way), form.way)
+    ways = ways_that_serve(core, form, defaults)
+    if ways == _STAGED:
+        return Chosen(draft(core, form, defaults), "staged")
+    drafts, lacking = _drafts(core, form, defaults, ways)
+    for way, drafted in drafts.items():
+        asked = _asked_for(core, drafted, form)
+        if asked is not None:
+            return Chosen(drafted, way, tuple(decode_state(asked.state).ways))
+    granted = foreseen(core, form.context, tier)
+    outcomes: dict[Way, WayTried] = {
+        way: lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted) for way in ways
+    }
+    chosen = _choice(tuple(drafts), outcomes)
+    tried = tuple(
+        WayTried(way, said.outcome, chosen=way == chosen, causes=said.causes, needs=said.needs)
+        for way, said in outcomes.items()
+    )
+    return Chosen(drafts[chosen], chosen, tried)
+
+
+def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> Way:
+    """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
+
+    Raises:
+        Refused: `way_not_possible`, or as `draft`.
+    """
+    named = [
+        ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
+    ]
+    ways = tuple[Way, ...](w for w in named[0] if all(w in each for each in named)) if named else _STAGED
+    if not ways:
+        names = " and ".join(core.name for core in shares)
+        raise Refused(
+            "way_not_possible", f"the policies of {names} name no common execution mode for the purpose", 409
+        )
+    (first, form), *_ = shares.items()
+    for row in first.store.intents(run=run_of(form), step=form.step, limit=1) if len(ways) > 1 else ():
+        asked = first.holdings.get(row.intent, Intent)
+        if asked is not None and way_in(asked.header.realm) in ways:
+            return way_in(asked.header.realm)
+    outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}
+    for core, share in shares.items() if len(ways) > 1 else ():
+        drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
+        granted = foreseen(core, share.context)
+        for way in ways:
+            said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted)
+            outcomes[way] = min(outcomes[way], said, key=lambda trial: _RISING.index(trial.outcome))
+    return _choice(ways, outcomes)
+
+
+def _drafts(
+    core: CoalitionCore, form: StepForm, defaults: Defaults, ways: Sequence[Way]
+) -> tuple[dict[Way, Draft], dict[Way, WayTried]]:
+    """The draft of each way, and the ways that have no draft because an input is missing there.
+
+    A version that was made apart in one way is an input in that way alone.
+
+    Raises:
+        Refused: as `draft`; also if an input is missing in every way.
+    """
+    drafts: dict[Way, Draft] = {}
+    lacking: dict[Way, WayTried] = {}
+    for way in ways:
+        try:
+            drafts[way] = draft(core, form, defaults, way)
+        except Refused as exc:
+            if exc.code != "input_without_lineage" or (way == ways[-1] and not drafts):
+                raise
+            lacking[way] = WayTried(way, "defer", causes=[TermForm(exc.code, message=exc.message)])
+    return drafts, lacking
+
+
+def _ways_named(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
+    """The ways for the purpose of a step, by each policy that names some."""
+    purpose = purpose_of(core, form.purpose or defaults.purpose)
+    return [
+        frozenset(entry.ways)
+        for bundle in core.policies
+        for entry in bundle.policy.purposes
+        if entry.name == purpose and entry.ways
+    ]
+
+
+def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
+    """The ways that the purpose admits and that the step can do, the least harmful first.
+
+    If several policies name ways for a purpose, only the ways that all of them name are admitted.
+    """
+    purpose, named = purpose_of(core, form.purpose or defaults.purpose), _ways_named(core, form, defaults)
+    if not named:
+        return _STAGED
+    serving = {way for way in named[0] if all(way in each for each in named)}
+    # A step with an external effect has it in every way: a dry run would send the message, too.
+    able = all(output.isolates and not output.external_effect for output in form.outputs)
+    whole = (
+        frozenset[Way]() if all(output.samples for output in form.outputs) else frozenset[Way](("sampled",))
+    )
+    ways = least_harmful_first(way for way in serving - whole if able or way == "staged")
+    if not ways:
+        served = ", ".join(sorted(serving)) or "no execution mode that all policies name"
+        raise Refused(
+            "way_not_possible",
+            f"the purpose {purpose} allows only {served}, and this step cannot work in any of these execution modes",
+            409,
+            "ask for a purpose that is served by `staged`, or give the outputs an IO manager that keeps results "
+            "apart. A step with an external effect can only work directly, and an output that is not a table has no "
+            "sample",
+        )
+    return ways
+
+
+def _asked_for(core: CoalitionCore, drafted: Draft, form: StepForm) -> IntentRow | None:
+    run = run_of(form)
+    rows = core.store.intents(dedup=drafted.dedup)
+    return next((row for row in rows if row.run == run and row.step == form.step), None)
+
+
+def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
+    for way in ways:
+        if outcomes[way].outcome in PERMITTED:
+            return way
+    for way in ways:
+        if outcomes[way].outcome == "confirm":
+            return way
+    return ways[-1]
+
+
+def _foreseen(core: CoalitionCore, way: Way, drafted: Draft, granted: Grants) -> WayTried:
+    """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
+    judgement = judge(replace(case_of(core, drafted), granted=granted))
+    if isinstance(judgement, Fault):
+        return WayTried(way, "defer", causes=[TermForm(judgement.code, message=judgement.detail)])
+    outcomes = [each.outcome for each in judgement.classes]
+    needs = union(*(outcome.needs for outcome in outcomes))
+    said: WayOutcome = outcome_of(judgement)
+    causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), said)
+    if said == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
+        said = "confirm"
+    return WayTried(way, said, causes=causes, needs=[need_form(need) for need in needs])
+
+
+def outcome_of(judgement: Judgement) -> Literal["execute", "restrict", "defer", "refuse"]:
+    """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
+    modes = [each.outcome.mode for each in judgement.classes]
+    if all(mode is Mode.EXECUTE for mode in modes):
+        return "execute"
+    if any(mode.rank >= Mode.RESTRICT.rank for mode in modes):
+        return "restrict"
+    return "defer" if Mode.DEFER in modes else "refuse"

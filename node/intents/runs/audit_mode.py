@@ -1,0 +1,316 @@
+"""Notes how steps under observation would have been decided. Nothing is filed or sent, and no record is kept.
+
+Each step is judged as `comity intent explain` judges it. Inputs that are under observation, too, have no lineage. They
+are judged as if they had been made under the permit that was foreseen for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from comity.attestation.judgement.case import Case, Fault
+from comity.attestation.judgement.claims import columns_within
+from comity.attestation.judgement.inherited_classes import labels_of
+from comity.attestation.judgement.judge import judge
+from comity.node.client.column_forms import ContactColumns
+from comity.node.client.forms import StepForm, TermForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import asset_id
+from comity.node.facts.audit_mode_outcomes import (
+    ALIVE,
+    GAP,
+    UNGOVERNED,
+    Seen,
+    policy_in_force,
+    seen_in,
+    state_foreseen,
+)
+from comity.node.facts.causes_shown import causes_by_mode
+from comity.node.intents.deciding.explanations import not_made, reach_of, row_counts, supposed_case
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.drafts import input_hint, is_governed
+from comity.node.intents.runs.launches import WAITING
+from comity.node.messages.sentences import with_counting
+from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.store.rows import Observation
+from comity.protocol.bodies.execution import ClassJudgement, ItemClass
+from comity.protocol.bodies.outcome import Mode, Outcome, union
+from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.spelling import column_as_written
+
+DAYS_KEPT: Final = 90
+"""Days after which an observation is forgotten that was not made again."""
+GAP_S: Final = 180
+"""If the node notes for longer than this that nothing was alive, steps may have run unseen. It notes every minute."""
+WORDS_MAX: Final = 500
+"""Characters of one reason."""
+INPUTS_KEPT_MAX: Final = 64
+"""Inputs that one observation names."""
+COLUMNS_KEPT_MAX: Final = 1_024
+"""Columns without a class that one observation names."""
+RUNS_COUNTED_MAX: Final = 10_000
+"""Assets and reasons of recent runs that are remembered, so that a retry counts nothing twice."""
+_STORE: Final = (
+    "give the asset GovernedFilesIOManager or GovernedDuckDBIOManager: they can restore the version before, and keep"
+    " results apart"
+)
+
+
+class Observer:
+    """Counts the outcomes of steps under observation, each once for a run."""
+
+    def __init__(self) -> None:
+        self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
+
+    def note(
+        self, core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: Collection[str]
+    ) -> None:
+        """Judge a step under observation, and note its outcomes.
+
+        Args:
+            reachable: the members that could vote now, this node's own among them.
+        """
+        if not form.outputs:
+            return
+        if is_governed(core, form):
+            found = _foreseen(core, form, defaults_in(core, defaults), frozenset(reachable))
+        else:
+            declared = {
+                asset_id(core, each.asset): (each.columns or [])[:COLUMNS_KEPT_MAX] for each in form.outputs
+            }
+            found = {
+                asset: [Seen(UNGOVERNED, TermForm(""), unclassed=declared[asset])]
+                for asset in _made_by(core, form)
+            }
+        now, noted, policy = core.clock.now(), core.clock.seconds(), policy_in_force(core)
+        read = {asset_id(core, entry.asset) for entry in form.inputs}
+        beside = sorted(name for name in read if (form.run, name) in self._counted)[:INPUTS_KEPT_MAX]
+        run_digest = sha256(form.run.encode())
+        partitions = Counter(asset_id(core, output.asset) for output in form.outputs)
+        with core.store.batch():
+            _note_time(core, now)
+            for asset, reasons in found.items():
+                self._is_new(form.run, asset)
+                known = {row.reason: seen_in(row) for row in core.store.observations(asset)}
+                for seen in reasons:
+                    before = known.get(seen.reason, seen)
+                    is_new = self._is_new(form.run, asset, seen.reason)
+                    is_new &= before.newest_run != run_digest
+                    counted = msgspec.structs.replace(
+                        seen,
+                        runs=before.runs + is_new,
+                        partitions=before.partitions + is_new * partitions[asset],
+                        since=before.since or now,
+                        noted=noted,
+                        beside=beside,
+                        read=sorted(read)[:INPUTS_KEPT_MAX],
+                        policy=policy,
+                        newest_run=run_digest,
+                    )
+                    state = msgspec.json.encode(counted)
+                    core.store.save_observation(Observation(asset, seen.reason, state, now))
+
+    def _is_new(self, *key: str) -> bool:
+        """Whether a reason is new in a run. The retries of a step, and the ops of a graph, find the same again."""
+        is_new = key not in self._counted
+        self._counted[key] = None
+        if len(self._counted) > RUNS_COUNTED_MAX:
+            self._counted.popitem(last=False)
+        return is_new
+
+
+def note_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactColumns:
+    """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
+    for coalition in core.coalitions.present():
+        rows = (
+            coalition.store.observations(asset_id(coalition, form.asset)) if form.asset.isprintable() else []
+        )
+        for row in rows:
+            seen = seen_in(row)
+            contacts = dict(islice({**seen.contacts, **form.columns}.items(), COLUMNS_KEPT_MAX))
+            state = msgspec.json.encode(msgspec.structs.replace(seen, contacts=contacts))
+            coalition.store.save_observation(Observation(row.asset, row.reason, state, row.updated))
+    return form
+
+
+def note_alive(core: CoalitionCore) -> None:
+    """Note that the node runs, and since when it did not. Forget old observations. Call this every minute."""
+    now = core.clock.now()
+    if not core.observed().patterns:
+        if core.store.observations():
+            core.store.forget_observations(now - DAYS_KEPT * 86_400)
+        return
+    with core.store.batch():
+        _note_time(core, now)
+        core.store.forget_observations(now - DAYS_KEPT * 86_400)
+
+
+def _note_time(core: CoalitionCore, now: int) -> None:
+    """Note that steps are seen now, and the time before in which none could be seen."""
+    last = next((row.updated for row in core.store.observations("") if row.reason == ALIVE), now)
+    if now - last > GAP_S:
+        core.store.save_observation(Observation("", f"{GAP} {last}", b"", now))
+    core.store.save_observation(Observation("", ALIVE, b"", now))
+
+
+def _made_by(core: CoalitionCore, form: StepForm) -> list[str]:
+    """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
+    names = {asset_id(core, each.asset) for each in form.outputs}
+    return sorted(name for name in names if len(name) <= NAME_BYTES_MAX)
+
+
+def _foreseen(
+    core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: frozenset[str]
+) -> dict[str, list[Seen]]:
+    """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
+    read = {asset_id(core, entry.asset) for entry in form.inputs}
+    observed = {name: state for name in read if (state := state_foreseen(core, name)) is not None}
+    others = [entry for entry in form.inputs if asset_id(core, entry.asset) not in observed]
+    missing = not_made(core, replace(form, inputs=others))
+    supposed = {**dict.fromkeys(missing), **observed}
+    common = [_lacking(core, form, *each) for each in sorted(missing.items())[:1]]
+    found: dict[str, list[Seen]] = {}
+    try:
+        found = _judged(core, form, defaults, reachable, supposed, common)
+        kept = [replace(output, reversible=True, isolates=True) for output in form.outputs]
+        if kept != form.outputs and any(seen.cause.code for reasons in found.values() for seen in reasons):
+            with contextlib.suppress(Refused):
+                other = _judged(core, replace(form, outputs=kept), defaults, reachable, supposed, common)
+                found = {asset: _helped(reasons, other[asset]) for asset, reasons in found.items()}
+    except Refused as exc:
+        outcome = "defer" if exc.code in WAITING else "refuse"
+        cause = TermForm(exc.code, message=exc.message[:WORDS_MAX])
+        common.append(Seen(outcome, cause, hint=exc.hint[:WORDS_MAX]))
+    inputs = sorted(observed)[:INPUTS_KEPT_MAX]
+    own = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
+    made_from = {name: _made_from(core, form, name) for name in inputs}
+    return {
+        asset: [
+            msgspec.structs.replace(
+                seen,
+                inputs=inputs,
+                of_others=[name for name in inputs if asset not in made_from[name]],
+                own_store=asset in own,
+            )
+            for seen in found.get(asset, common)
+        ]
+        for asset in _made_by(core, form)
+    }
+
+
+def _made_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
+    """The assets of a step that are made from an input, also through other assets of the step."""
+    readers: defaultdict[str, set[str]] = defaultdict(set)
+    for output in form.outputs:
+        # An output that names no inputs is made from all of them.
+        for read in {name} if output.reads is None else {asset_id(core, each) for each in output.reads}:
+            readers[read].add(asset_id(core, output.asset))
+    found, waiting = set[str](), [name]
+    while waiting:
+        below = readers[waiting.pop()] - found
+        found |= below
+        waiting += below
+    return found
+
+
+def _lacking(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
+    """The reason that an input has no lineage, and was not made under observation either."""
+    first, count = partitions[0], len(partitions)
+    slots = f"{asset}@{first}" if first else asset
+    said = f"{slots} has no lineage"
+    if count > 1:
+        said = f"{count} partitions of {asset}, such as {first}, have no lineage"
+    cause = TermForm("input_without_lineage", {"asset": asset, "partition": first}, message=said)
+    if core.holdings.epoch.writer_of(asset) == core.identity.member:
+        return Seen("defer", cause)
+    realm = realm_foreseen(core, form.credential, form.ticket)
+    return Seen("defer", cause, hint=input_hint(core, asset, realm))
+
+
+def _helped(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
+    """The reasons against an asset, with advice for each that a store of versions would solve."""
+    left = {seen.reason for seen in in_versions}
+    return [seen if seen.reason in left else msgspec.structs.replace(seen, hint=_STORE) for seen in reasons]
+
+
+def _judged(
+    core: CoalitionCore,
+    form: StepForm,
+    defaults: Defaults,
+    reachable: frozenset[str],
+    supposed: Mapping[str, GovernanceState | None],
+    common: Sequence[Seen],
+) -> dict[str, list[Seen]]:
+    """This node's own judgement on each asset of a step, and the reasons that all have in common.
+
+    Other members may judge otherwise.
+    """
+    case, chosen = supposed_case(core, form, defaults, supposed)
+    judgement = judge(case)
+    if isinstance(judgement, Fault):
+        fault = Seen("defer", TermForm(judgement.code, message=judgement.detail))
+        return {group.asset: [fault, *common] for group in case.intent.body.classes}
+    reach = reach_of(core, judgement, reachable)
+    common = [
+        *(Seen(reach.outcome or "defer", cause, list(reach.needs)) for cause in reach.causes),
+        *common,
+    ]
+    if chosen.way != "staged":
+        message = (
+            f"its purpose uses the execution mode {chosen.way}: no reader of the asset would see the result"
+        )
+        common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
+    reads_governed = is_governed(core, replace(form, outputs=[]))
+    found: dict[str, list[Seen]] = {}
+    for group, judged_class in zip(case.intent.body.classes, judgement.classes, strict=True):
+        restrictions = union(judged_class.state.restrictions, judged_class.outcome.obligations)
+        state = encode(msgspec.structs.replace(judged_class.state, restrictions=restrictions))
+        covered = reads_governed or case.governance.governs(group.asset)
+        reasons = [*_reasons(core, case, group, judged_class.outcome), *common] or [
+            Seen("execute" if covered else UNGOVERNED, TermForm(""))
+        ]
+        unclassed = _unclassed(case, group, judged_class)
+        found[group.asset] = [
+            msgspec.structs.replace(seen, state=state, unclassed=unclassed) for seen in reasons
+        ]
+    return found
+
+
+def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:
+    """The columns of an output that would be written and have no class. None if it is refused or deferred."""
+    rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
+    listed = {column.name for rule in rules if rule is not None for column in rule.columns}
+    kept = columns_within(judged.outcome.extent, group.columns)
+    labels = labels_of(case.governance, judged.state.column_classes, kept)
+    return [column_as_written(name) for name in labels if not labels[name] and name not in listed][
+        :COLUMNS_KEPT_MAX
+    ]
+
+
+def _reasons(core: CoalitionCore, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:
+    if class_outcome.mode is Mode.EXECUTE:
+        return
+    needs = [need_form(need) for need in class_outcome.needs]
+    sentences = core.sentences()
+    for mode, cause in causes_by_mode(core, class_outcome.causes):
+        # A rule that restricts goes on doing so when nothing else stops the step.
+        outcome = class_outcome.mode if mode is Mode.EXECUTE else mode
+        yield Seen(outcome.value, cause_form(cause, sentences), needs)
+    if not class_outcome.causes:
+        yield Seen(class_outcome.mode.value, TermForm(class_outcome.mode), needs)
+    doubts = row_counts(case, group, class_outcome.obligations)
+    for number, obligation in enumerate(class_outcome.obligations):
+        term = obligation_form(obligation)
+        message = "; ".join((with_counting(term), *(doubts if not number else ())))
+        yield Seen(Mode.RESTRICT.value, replace(term, message=message))

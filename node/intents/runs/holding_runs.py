@@ -1,0 +1,331 @@
+"""Remembers the runs that an orchestrator holds in its queue, and what each of their steps waits for.
+
+An intent belongs to one run, but other runs that ask for the same wait for it, too. A run whose input is missing has no
+intent at all. The node therefore remembers what waits by run, until the run goes on or its queue reports that it has
+ended. Functions of the core.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.node.client.forms import StepAnswer, StepForm, TermForm
+from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.core.heads import is_overtaken
+from comity.node.facts.answers import UNGOVERNED, UNSETTLED, WITHDRAWN
+from comity.node.facts.assets import asset_id
+from comity.node.facts.evidence import has_device, is_challenged
+from comity.node.facts.held_runs import (
+    UNHEARD_S_MAX,
+    HeldRun,
+    HeldStep,
+    held_in,
+    held_run,
+    held_runs,
+    store_of_runs,
+)
+from comity.node.facts.intent_status import is_same_work
+from comity.node.intents.deciding.decisions import answer
+from comity.node.intents.deciding.filing import withdraw
+from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
+from comity.node.intents.drafting.drafts import columns_made, run_of
+from comity.node.intents.drafting.shares import lacking_inputs
+from comity.node.store.rows import RunRow
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import sha256
+
+if TYPE_CHECKING:
+    pass
+
+HEARD_EVERY_S: Final = 3_600
+"""The least time between two notes in the store that a queue has asked for a run. The queue asks every second."""
+WAITED_FOR_S: Final = 900
+"""How long after the signing of an intent the program that asked may still wait: ten minutes, and it may be late."""
+LACKING_MAX: Final = 64
+"""Inputs of one step that are looked for while it waits. With more, its run is asked for again from time to time."""
+PARTITIONS_LISTED_MAX: Final = 8
+"""Partitions of one asset that are shown."""
+
+
+# Remembering and forgetting
+
+
+def remember(
+    core: CoalitionCore, form: LaunchForm, answers: Iterable[tuple[LaunchedStep, StepAnswer]]
+) -> str:
+    """Remember what a run waits for if it is held from now on, and forget a run that goes on.
+
+    Returns the run that waits for the same already, if nobody started this one by hand. Then this one is not to be
+    held.
+    """
+    said = list(answers)
+    known, origin = held_run(core, form.run), form.continues or form.run
+    whose = frozenset((origin, *form.resumes))
+    before = _intents(known.steps) if known is not None else frozenset[str]()
+    now = frozenset(each.intent for _, each in said if each.intent)
+    if not form.holds or all(each.outcome not in UNSETTLED for _, each in said):
+        store_of_runs(core).forget_run(form.run)
+        withdraw_unwanted(core, whose, before - now)
+        return ""
+    since = known.since if known is not None else core.clock.now()
+    same = _sameness(form, said)
+    other = _waits_for_the_same(core, form, same, since, known) if form.recurring else ""
+    if other:
+        store_of_runs(core).forget_run(form.run)
+        withdraw_unwanted(core, whose, before | now)
+        return other
+    realm = realm_foreseen(core, form.credential, form.ticket)
+    steps = [_step(core, unit, each, realm) for unit, each in said if each.outcome != "ungoverned"]
+    makes = {asset_id(core, made.asset) for unit in (*form.steps, *form.later) for made in unit.outputs}
+    # Somebody may sign while the run is asked for without a ticket.
+    ticket = known.ticket if known is not None and len(known.ticket) > len(form.ticket) else ""
+    purposes = {unit.purpose or form.purpose for unit in (*form.steps, *form.later)}
+    held = HeldRun(
+        form.run,
+        origin,
+        form.job,
+        form.purpose,
+        since,
+        steps,
+        form.resumes,
+        sorted(makes),
+        ticket,
+        purposes=len(purposes) > 1,
+        asked_with=form.ticket,
+        has_device=any(has_device(c, form.context) for c in core.coalitions),
+    )
+    state, updated = msgspec.json.encode(held), core.clock.now()
+    store_of_runs(core).save_run(RunRow(form.run, same=same, state=state, updated=updated))
+    # The run has waited for these intents until now. Their inputs have newer versions.
+    withdraw_unwanted(core, whose, before - now)
+    return ""
+
+
+def _waits_for_the_same(
+    core: CoalitionCore, form: LaunchForm, same: bytes, since: int, known: HeldRun | None
+) -> str:
+    """The run that waits for the same and did so first; empty if there is none."""
+    heard = core.clock.now() - UNHEARD_S_MAX
+    for row in store_of_runs(core).runs(same=same):
+        other = held_in(row)
+        earlier = known is None or (other.since, other.run) < (since, form.run)
+        if other.run != form.run and earlier and row.updated >= heard:
+            return other.run
+    return ""
+
+
+def end(core: CoalitionCore, run: str) -> EndedRunAnswer:
+    """Forget a held run that will not go on. Its undecided intents are withdrawn, unless another run waits for them.
+
+    If another held run waits for an intent, the intent belongs to that run from now on. It is withdrawn when the last
+    such run ends. An intent that belongs to a run which is not held stays, because its step waits for the decision by
+    itself.
+    """
+    held = held_run(core, run)
+    if held is None:
+        return EndedRunAnswer([])
+    store_of_runs(core).forget_run(run)
+    return EndedRunAnswer(withdraw_unwanted(core, held.wanted_by, _intents(held.steps)))
+
+
+def remember_ticket(core: CoalitionCore, held: HeldRun, ticket: SignedRecord) -> None:
+    """Remember that somebody has signed a launch ticket for a held run. The queue asks for the run again with it."""
+    row = store_of_runs(core).run(held.run)
+    if row is not None:
+        before = base64.b64decode(held.ticket or held.asked_with)
+        signed = replace(held, ticket=base64.b64encode(before + ticket.encoded()).decode())
+        store_of_runs(core).save_run(replace(row, state=msgspec.json.encode(signed)))
+
+
+def _intents(steps: Iterable[HeldStep]) -> frozenset[str]:
+    return frozenset(step.intent for step in steps if step.intent)
+
+
+def withdraw_unwanted(core: CoalitionCore, whose: frozenset[str], intents: frozenset[str]) -> list[str]:
+    """Withdraw the undecided ones of some intents if they belong to the runs `whose` and no held run waits for them.
+
+    If another held run waits for an intent, the intent is given to that run. Returns the intents that were withdrawn.
+    """
+    if not intents:
+        return []
+    heir_of = {intent: other for other in held_runs(core) for intent in _intents(other.steps)}
+    withdrawn: list[str] = []
+    for intent in sorted(intents):
+        for coalition, own in together(core, bytes.fromhex(intent)):
+            pursuit, row = coalition.requester.pursuit(own), coalition.store.intent(own)
+            if pursuit is None or row is None or pursuit.standing not in UNDECIDED or row.run not in whose:
+                continue
+            heir = heir_of.get(intent)
+            if heir is not None:
+                coalition.store.save_intent(replace(row, run=heir.origin))
+            else:
+                withdraw(coalition, own)
+                withdrawn.append(own.hex())
+    return withdrawn
+
+
+def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
+    """Withdraw the undecided intents that can no longer succeed, unless a held run or a program may wait for them.
+
+    Their slot is taken, their inputs have newer versions, or the authority under which they were asked for has ended.
+    If the work is still wanted, it is asked for anew, for the next generation and with the newest inputs. Until the old
+    intent is withdrawn, people at all members are asked to approve it.
+    """
+    waited_for = {step.intent for held in held_runs(core) for step in held.steps}
+    before = core.clock.now() - WAITED_FOR_S
+    withdrawn: list[bytes] = []
+    for pursuit in () if core.is_set_back else core.requester.under_way():
+        intent = pursuit.intent
+        if (
+            pursuit.standing not in UNDECIDED
+            or intent.header.at > before
+            or together(core, intent.id)[0][1].hex() in waited_for
+        ):
+            continue
+        if is_overtaken(core, intent):
+            withdraw(core, intent.id)
+            withdrawn.append(intent.id)
+    return withdrawn
+
+
+def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
+    """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
+
+    The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
+    """
+    units = [
+        [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]] for u in (*form.steps, *form.later)
+    ]
+    read = [[i.asset, i.partition] for u in form.steps for i in u.inputs]
+    waits = [[unit.step, each.intent] for unit, each in answers if each.outcome in UNSETTLED]
+    whose = [form.job, form.code, form.configuration, form.purpose, form.credential, form.ticket]
+    return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
+
+
+def _step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
+    if answer.intent:
+        return HeldStep(unit.step, answer.intent)
+    slots: dict[str, list[str]] = {}
+    for output in unit.outputs:
+        slots.setdefault(f"{core.identity.member}/{output.asset}", []).append(output.partition)
+    assets = [
+        {"asset": asset, "items": len(partitions), "partitions": partitions[:PARTITIONS_LISTED_MAX]}
+        for asset, partitions in sorted(slots.items())
+    ]
+    read = ((each.asset, each.partition) for each in unit.inputs)
+    lacks = lacking_inputs(core, read, realm, columns_made(core, unit.outputs))
+    return HeldStep(
+        unit.step, "", assets, answer.outcome, answer.causes, lacks[:LACKING_MAX], realm, unit.purpose
+    )
+
+
+# Standing
+
+
+def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
+    """The standing of a held run; None if nothing is remembered of the run."""
+    row = store_of_runs(core).run(run)
+    if row is None:
+        return None
+    now = core.clock.now()
+    if now - row.updated >= HEARD_EVERY_S:
+        store_of_runs(core).save_run(replace(row, updated=now))
+    held = held_in(row)
+    if held.ticket:
+        return RunStanding(run, "ready", ticket=held.ticket)
+    if any(_is_lost(core, each) for each in held.steps):
+        return RunStanding(run, "unknown")
+    steps = {each.step: at_launch(core, _said(core, each), has_device=held.has_device) for each in held.steps}
+    if any(WITHDRAWN in said.causes for said in steps.values()):
+        return RunStanding(run, "withdrawn", steps)
+    if any(
+        _is_here(core, each) or _is_overtaken(core, each) or _is_observed(core, each) for each in held.steps
+    ):
+        return RunStanding(run, "ready", steps)
+    waits = any(said.outcome in UNSETTLED for said in steps.values())
+    return RunStanding(run, "waits" if waits else "decided", steps)
+
+
+def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> StepAnswer:
+    """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
+
+    def step_can_meet(need: TermForm) -> bool:
+        if need.code == "fresh":
+            return any(map(is_challenged, core.coalitions))
+        return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
+
+    goes_on = answer.outcome == "defer" and answer.needs and all(map(step_can_meet, answer.needs))
+    # The step resumes the intent, with its approvals.
+    return replace(UNGOVERNED, intent=answer.intent) if goes_on else answer
+
+
+def _is_lost(core: CoalitionCore, step: HeldStep) -> bool:
+    """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
+    lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.pursuit(own) is None)
+    return any(row is None or row.status != "withdrawn" for row in lost)
+
+
+def _asked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
+    return together(core, bytes.fromhex(step.intent)) if step.intent else []
+
+
+def _said(core: CoalitionCore, step: HeldStep) -> StepAnswer:
+    if not step.intent:
+        return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
+    if any(each.requester.pursuit(own) is None for each, own in _asked(core, step)):
+        # It was withdrawn in a process before this one.
+        return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
+    return answer(core, bytes.fromhex(step.intent))
+
+
+def _is_here(core: CoalitionCore, step: HeldStep) -> bool:
+    """Whether an input that a step lacked is known now."""
+    return bool(step.lacks) and len(lacking_inputs(core, step.lacks, step.realm)) < len(step.lacks)
+
+
+def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
+    """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
+    pursuits = ((each, each.requester.pursuit(own)) for each, own in _asked(core, step))
+    return any(
+        is_overtaken(each, pursuit.intent)
+        for each, pursuit in pursuits
+        if pursuit is not None and pursuit.standing in UNDECIDED
+    )
+
+
+def _is_observed(core: CoalitionCore, step: HeldStep) -> bool:
+    """Whether everything that a step makes is under observation now, so that it need not wait any more."""
+    intents = (each.holdings.get(own, Intent) for each, own in _asked(core, step))
+    slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
+    made = slots or [str(each["asset"]) for each in step.assets]
+    return bool(made) and all(map(core.observed().covers, made))
+
+
+def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:
+    """Withdraw the undecided intents that a step of a run had before it was answered with an intent.
+
+    Otherwise people would approve a request for which nobody waits. An intent that a held run waits for stays.
+    """
+    if not intent or not form.run:
+        return
+    run, older = run_of(form), set[str]()
+    for coalition, own in together(core, bytes.fromhex(intent)):
+        newer = coalition.holdings.get(own, Intent)
+        for row in coalition.store.intents(run=run, step=form.step):
+            old = (
+                coalition.holdings.get(row.intent, Intent)
+                if row.intent != own and row.status in UNDECIDED
+                else None
+            )
+            if old is not None and newer is not None and is_same_work(old, newer, by_generation=False):
+                older.add(together(coalition, old.id)[0][1].hex())
+    withdraw_unwanted(core, frozenset((run,)), frozenset(older))

@@ -1,0 +1,433 @@
+"""A client of Dagster's GraphQL that launches a run with a ticket. It limits answers, and puts errors into words.
+
+It imports nothing of Dagster. To launch a run, you only need a key, a credential and an address.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+import urllib.parse
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from html.parser import HTMLParser
+from http import HTTPStatus
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+from comity.node.host.outgoing_http import route_to
+from comity.node.launching.ticket_tags import TICKET_TAG, ticket_tags
+from comity.protocol.errors import ComityError, ConfigError
+
+__all__ = [
+    "ANSWER_BYTES_MAX",
+    "ENDED",
+    "PARTITIONS_SHOWN",
+    "PARTITION_TAG",
+    "TICKET_TAG",
+    "TIMEOUT_S",
+    "Launch",
+    "OrchestratorError",
+    "OrchestratorUnreachableError",
+    "Place",
+    "RunState",
+    "Webserver",
+    "ticket_tags",
+]
+
+ANSWER_BYTES_MAX: Final = 16 * 1_048_576
+"""The size of one answer: the list of all jobs of a large workspace."""
+TIMEOUT_S: Final = 30.0
+WORDS_MAX: Final = 300
+"""Most characters of an error page or a message that are shown."""
+PARTITIONS_SHOWN: Final = 5
+"""The number of partitions that a message names. They are the last ones, because people want those most."""
+PARTITION_TAG: Final = "dagster/partition"
+
+PAGE_BYTES_MAX: Final = 16_384
+"""The part of a page that is read for its words."""
+LOGIN_HINT: Final = "if it wants a login or a token, give a header with --header or COMITY_DAGSTER_HEADERS"
+_LOGIN: Final = frozenset({301, 302, 303, 307, 308, 401, 403})
+_HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+
+ENDED: Final = frozenset({"SUCCESS", "FAILURE", "CANCELED"})
+
+
+class OrchestratorError(ComityError):
+    """Dagster's webserver does not answer, or does not launch the run. The message is Dagster's own if it gave one."""
+
+
+class OrchestratorUnreachableError(OrchestratorError):
+    """Dagster's webserver does not answer at all."""
+
+    retryable = True
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """The place of a job: its code location and its repository."""
+
+    location: str
+    repository: str
+    job: str
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """A run to launch: a job, some of its assets, a partition, and its tags."""
+
+    place: Place
+    assets: Sequence[str] = ()
+    partition: str = ""
+    config: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    tags: Mapping[str, str] = field(default_factory=dict[str, str])
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """The state of a run: Dagster's status, and the tags."""
+
+    run: str
+    status: str
+    tags: Mapping[str, str]
+
+    @property
+    def ended(self) -> bool:
+        return self.status in ENDED
+
+
+class _Named(msgspec.Struct):
+    name: str
+
+
+class _Repository(msgspec.Struct):
+    name: str
+    location: _Named
+    jobs: list[_Named]
+
+
+class _Repositories(msgspec.Struct):
+    nodes: list[_Repository]
+
+
+class _Key(msgspec.Struct):
+    path: list[str]
+
+
+class _Asset(msgspec.Struct):
+    assetKey: _Key  # noqa: N815  Dagster's name
+    isPartitioned: bool  # noqa: N815
+
+
+class _Keys(msgspec.Struct):
+    partitionKeys: list[str]  # noqa: N815  Dagster's name
+
+
+class _Dimensions(msgspec.Struct):
+    partitionKeysByDimension: list[_Named]  # noqa: N815  Dagster's name
+
+
+class _RunId(msgspec.Struct):
+    runId: str  # noqa: N815  Dagster's name
+
+
+class _Launched(msgspec.Struct):
+    run: _RunId
+
+
+class _Tag(msgspec.Struct):
+    key: str
+    value: str
+
+
+class _Run(msgspec.Struct):
+    status: str
+    tags: list[_Tag]
+
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Webserver:
+    """Dagster's webserver by its address, such as `http://127.0.0.1:3000`. `headers` are part of every request.
+
+    It is reached through the proxy that the environment names, such as by `HTTPS_PROXY`.
+
+    Raises:
+        ConfigError: this is not the address of a webserver, or a header is invalid.
+    """
+
+    url: str
+    headers: Mapping[str, str] = field(default_factory=dict[str, str], repr=False)
+
+    def __post_init__(self) -> None:
+        parts = urllib.parse.urlsplit(self.url)
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
+            raise ConfigError(f"{self.url[:200]!r} is not the address of a webserver: http://HOST:PORT")
+        if parts.username is not None:
+            raise ConfigError(
+                "leave user and password out of the webserver's address, and give them as a header"
+            )
+        for name, value in self.headers.items():
+            # The value may be a secret, so it is not shown.
+            if not _HEADER_NAME.fullmatch(name) or not _HEADER_VALUE.fullmatch(value):
+                raise ConfigError(f"the header {name[:80]!r} has a character that no header may have")
+
+    def find(self, job: str, location: str = "", repository: str = "") -> Place:
+        """The place of a job.
+
+        Raises:
+            ConfigError: the job is in no place, or in several.
+            OrchestratorError: the webserver gives no answer.
+        """
+        said = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
+        listed = self._read(said, _Repositories, "lists no code locations")
+        found: list[Place] = []
+        for node in listed.nodes:
+            place = Place(node.location.name, node.name, job)
+            fits = location in ("", place.location) and repository in ("", place.repository)
+            if fits and any(each.name == job for each in node.jobs):
+                found.append(place)
+        if not found:
+            raise ConfigError(f"no code location of {self.url} has a job {job!r}" + _of(location, repository))
+        if len(found) > 1:
+            where = ", ".join(f"{place.location}/{place.repository}" for place in found[:8])
+            raise ConfigError(f"job {job!r} is in {where}: name one with --location and --repository")
+        return found[0]
+
+    def require_partition(self, place: Place, partition: str, assets: Sequence[str] = ()) -> None:
+        """Check that some assets of a job have this partition, or have no partitions if none is named.
+
+        A ticket for a partition does not cover assets without partitions, and the members would refuse them. Without
+        a partition, Dagster itself would fail after the work has begun. If no assets are named, this checks those of
+        the job. If a partition is named, some of them may have none.
+
+        Raises:
+            ConfigError: the assets have no partitions or not this one, or you have to name one.
+            OrchestratorError: the webserver gives no answer.
+        """
+        job = _job(place)
+        said = self.ask(_ASSETS, {"job": job, "keys": _paths(assets)}).get("assetNodes")
+        listed = self._read(said, list[_Asset], f"lists no assets of {place.job}")
+        whole = ["/".join(each.assetKey.path) for each in listed if not each.isPartitioned]
+        if partition and whole and (assets or len(whole) == len(listed)):
+            raise ConfigError(
+                f"without partitions: {', '.join(whole[:8])}; launch what has none without --partition"
+            )
+        # All that one run makes by partition is partitioned alike, as Dagster has it: one asset speaks for all.
+        path = next((each.assetKey.path for each in listed if each.isPartitioned), None)
+        if path is None:
+            return
+        found = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
+        known = [
+            key
+            for each in self._read(found, list[_Keys], f"lists no partitions of {'/'.join(path)}")
+            for key in each.partitionKeys
+        ]
+        if partition in known:
+            return
+        some = ", ".join(known[-PARTITIONS_SHOWN:]) or "none yet"
+        those = f"the last of {len(known)}: {some}" if len(known) > PARTITIONS_SHOWN else f"there are: {some}"
+        if partition:
+            raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}; {those}")
+        raise ConfigError(f"{'/'.join(path)} is partitioned: name one with --partition; {those}")
+
+    def launch(self, wanted: Launch) -> str:
+        """Launch a run, and return its id.
+
+        Raises:
+            OrchestratorError: the webserver gives no answer, or does not launch the run.
+        """
+        tags = dict(wanted.tags)
+        if wanted.partition:
+            tags |= {PARTITION_TAG: wanted.partition, **self._dimensions(wanted)}
+        selector: dict[str, Any] = {
+            "repositoryLocationName": wanted.place.location,
+            "repositoryName": wanted.place.repository,
+            "jobName": wanted.place.job,
+        }
+        if wanted.assets:
+            selector["assetSelection"] = [{"path": name.split("/")} for name in wanted.assets]
+        params = {
+            "selector": selector,
+            "mode": "default",
+            "runConfigData": dict(wanted.config),
+            "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
+        }
+        said = self.ask(_LAUNCH, {"params": params}).get("launchRun")
+        return self._read(said, _Launched, f"does not launch {wanted.place.job}").run.runId
+
+    def _dimensions(self, wanted: Launch) -> dict[str, str]:
+        """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
+        keys = wanted.partition.split("|")
+        if len(keys) == 1:
+            return {}
+        job = _job(wanted.place)
+        said = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
+        for asset in self._read(said, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
+            # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
+            names = [dimension.name for dimension in asset.partitionKeysByDimension]
+            if len(names) > 1 and len(names) == len(keys):
+                return {f"{PARTITION_TAG}/{name}": key for name, key in zip(names, keys, strict=True)}
+        return {}
+
+    def state(self, run: str) -> RunState:
+        """The state of a run.
+
+        Raises:
+            OrchestratorError: the webserver gives no answer, or does not know the run.
+        """
+        said = self.ask(_RUN, {"run": run}).get("runOrError")
+        found = self._read(said, _Run, f"does not know run {run}")
+        return RunState(run, found.status, {tag.key: tag.value for tag in found.tags})
+
+    def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
+        """Send a GraphQL query and return its data.
+
+        Raises:
+            OrchestratorError: there is no answer, or it is invalid.
+        """
+        data = self._post(json.dumps({"query": query, "variables": variables}).encode())
+        said = _json(data)
+        if "data" not in said and "errors" not in said:
+            words = _words_of(data)
+            raise OrchestratorError(
+                f"{self.url} does not answer as Dagster's GraphQL does" + (f": {words}" if words else "")
+            )
+        found = said.get("data")
+        if not isinstance(found, dict):
+            raise OrchestratorError(f"{self.url}: {_message(said)}")
+        return cast("dict[str, Any]", found)
+
+    def _read(self, answer: object, form: type[_T], otherwise: str) -> _T:
+        """An answer as a value of the expected type."""
+        try:
+            return msgspec.convert(answer, form)
+        except (msgspec.ValidationError, RecursionError) as exc:
+            raise OrchestratorError(f"{self.url} {otherwise}: {_message(answer)}") from exc
+
+    def _post(self, body: bytes) -> bytes:
+        parts = urllib.parse.urlsplit(self.url)
+        route = route_to(parts._replace(path=f"{parts.path.rstrip('/')}/graphql"), TIMEOUT_S)
+        headers = {**self.headers, **route.headers, "Content-Type": "application/json"}
+        try:
+            route.connection.request("POST", route.target, body, headers)
+            response = route.connection.getresponse()
+            data = response.read(ANSWER_BYTES_MAX + 1)
+        except (OSError, http.client.HTTPException) as exc:
+            message = f"Dagster's webserver at {self.url} gives no answer{route}: {exc}"
+            raise OrchestratorUnreachableError(message) from exc
+        finally:
+            route.connection.close()
+        if response.status != HTTPStatus.OK:
+            raise OrchestratorError(f"{self.url}{route} {_refusal(response, data)}")
+        if len(data) > ANSWER_BYTES_MAX:
+            raise OrchestratorError(f"{self.url} answers with more than {ANSWER_BYTES_MAX} bytes")
+        return data
+
+
+def _job(place: Place) -> dict[str, str]:
+    return {
+        "repositoryLocationName": place.location,
+        "repositoryName": place.repository,
+        "pipelineName": place.job,
+    }
+
+
+def _paths(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
+    """Asset keys in Dagster's form. None stands for all assets of the job."""
+    return [{"path": name.split("/")} for name in assets] or None
+
+
+def _of(location: str, repository: str) -> str:
+    where = "/".join(each for each in (location, repository) if each)
+    return f" in {where}" if where else ""
+
+
+def _json(data: bytes) -> dict[str, Any]:
+    """An answer as a JSON object; empty if it is none."""
+    try:
+        said: Any = json.loads(data)
+    except (ValueError, RecursionError):
+        return {}
+    return cast("dict[str, Any]", said) if isinstance(said, dict) else {}
+
+
+def _refusal(response: http.client.HTTPResponse, data: bytes) -> str:
+    """The status of an answer that is no success, and its words."""
+    status = f"answers with status {response.status}"
+    place = response.getheader("Location", "")
+    if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and place:
+        # The query of a login's address may hold a secret.
+        words = f"it redirects to {place.partition('?')[0][:WORDS_MAX]}"
+    else:
+        said = _json(data)
+        words = _message(said) if said else _words_of(data) or response.reason[:WORDS_MAX]
+    return f"{status}: {words}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN else "")
+
+
+class _Words(HTMLParser):
+    """Collects the text of a page that people see."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+        self._hidden = ""
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        del attrs
+        self._hidden = self._hidden or (tag if tag in ("script", "style") else "")
+
+    def handle_endtag(self, tag: str) -> None:
+        self._hidden = "" if tag == self._hidden else self._hidden
+
+    def handle_data(self, data: str) -> None:
+        if not self._hidden:
+            self.found += data.split()
+
+
+def _words_of(page: bytes) -> str:
+    """The beginning of the text of a page."""
+    words = _Words()
+    words.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
+    words.close()
+    text = " ".join(words.found)
+    return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 3]}..."
+
+
+def _message(answer: object) -> str:
+    """The message of a Dagster error, without its stack."""
+    if not isinstance(answer, dict):
+        return "no reason given"
+    fields = cast("dict[str, object]", answer)
+    listed = fields.get("errors")
+    if isinstance(listed, list) and listed:
+        return "; ".join(_message(each) for each in cast("list[object]", listed)[:4])
+    text = fields.get("message") or fields.get("__typename")
+    return text.strip()[:500].partition("\n")[0] if isinstance(text, str) else "no reason given"
+
+
+_REPOSITORIES: Final = """query { repositoriesOrError { __typename
+  ... on RepositoryConnection { nodes { name location { name } jobs { name } } }
+  ... on PythonError { message } } }"""
+_ASSETS: Final = """query($job: PipelineSelector, $keys: [AssetKeyInput!]) {
+  assetNodes(pipeline: $job, assetKeys: $keys) { assetKey { path } isPartitioned } }"""
+_PARTITIONS: Final = """query($job: PipelineSelector, $keys: [AssetKeyInput!]) {
+  assetNodes(pipeline: $job, assetKeys: $keys) { partitionKeys } }"""
+_DIMENSIONS: Final = """query($job: PipelineSelector, $keys: [AssetKeyInput!]) {
+  assetNodes(pipeline: $job, assetKeys: $keys) { partitionKeysByDimension { name } } }"""
+_LAUNCH: Final = """mutation($params: ExecutionParams!) { launchRun(executionParams: $params) { __typename
+  ... on LaunchRunSuccess { run { runId } }
+  ... on PythonError { message }
+  ... on InvalidSubsetError { message }
+  ... on PipelineNotFoundError { message }
+  ... on UnauthorizedError { message }
+  ... on RunConfigValidationInvalid { errors { message } } } }"""
+_RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
+  ... on Run { runId status tags { key value } }
+  ... on RunNotFoundError { message }
+  ... on PythonError { message } } }"""

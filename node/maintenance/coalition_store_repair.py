@@ -1,0 +1,273 @@
+"""Writes the records that one coalition lacks because the node stopped between the stores of two.
+
+The node checks a request in all of its coalitions before it writes the first record. So a record in one store shows
+that its twin was due in the others. The node repairs before it answers a request, and whenever it opens a coalition.
+
+Spec: docs/spec/crossing.md section 4.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import count, islice, permutations
+from typing import Any, Final
+
+import structlog
+
+from comity.attestation.judgement.passed_checks import ASSET_CHECK
+from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.core.invalidation import checks_of, pass_on
+from comity.node.facts.versions import verdicts_on, work_on
+from comity.node.intents.deciding import decisions, filing
+from comity.node.intents.work import actuations, starts
+from comity.node.intents.work.verifications import checked
+from comity.node.messages.terms import cause_form
+from comity.node.store.rows import QUERY_ROWS_MAX
+from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Start
+from comity.protocol.writing.body_decoding import B, DecodedRecord, decode_body
+from comity.protocol.writing.kinds import KIND_OF
+from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.verified import VerifiedRecord, only
+
+log = structlog.get_logger("comity.node")
+
+NEWEST_MAX: Final = 64
+"""Steps, and checked versions, that are compared: the newest of each store. A crash interrupts only one request."""
+
+
+@dataclass(frozen=True)
+class _Share:
+    """The intent of a step in one coalition, with the work under it."""
+
+    core: CoalitionCore
+    intent: VerifiedRecord[Intent]
+
+    @cached_property
+    def records(self) -> list[VerifiedRecord[Start | Actuation]]:
+        """The own starts and actuations under all permits of the intent, the oldest first."""
+        return work_on(self.core, self.intent.id)
+
+    @cached_property
+    def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
+        """The starts by asset, partition and run, the oldest first."""
+        found: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
+        for start in only(Start, self.records):
+            body = start.body
+            listed = (item.partition for group in self.groups(body.asset) for item in group.items)
+            for partition in filter(body.covers, listed) if body.last else (body.partition,):
+                found[body.asset, partition, body.run.run].append(start)
+        return dict(found)
+
+    def groups(self, asset: str) -> list[ItemClass]:
+        return [group for group in self.intent.body.classes if group.asset == asset]
+
+    def lacks(self, asset: str, partition: str) -> bool:
+        """Whether the coalition decides on an output, and has no promoted version of it."""
+        places = ((group, group.index_of(partition)) for group in self.groups(asset))
+        generations = (group.items[index].generation for group, index in places if index is not None)
+        slots = ((self.intent.member, asset, partition, generation) for generation in generations)
+        return any(not self.core.holdings.promoted_in(slot) for slot in slots)
+
+
+def repair_twins(core: CoalitionCore) -> None:
+    """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
+    cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
+    steps: dict[frozenset[bytes], list[_Share]] = {}
+    for coalition in cores:
+        _unharmed(coalition, "intent", partial(_end_undecided, coalition))
+        _unharmed(coalition, "start", partial(steps.update, _unfinished(coalition)))
+    for shares in steps.values():
+        for source, other in permutations(shares, 2):
+            _unharmed(other.core, "actuation", partial(_repair_versions, source, other))
+            _unharmed(other.core, "actuation", partial(_repair_discards, source, other))
+        for other in shares[1:]:
+            _unharmed(other.core, "start", partial(_repair_starts, shares[0], other))
+    for coalition in cores:
+        _unharmed(coalition, "observation", partial(_repair_checks, coalition))
+
+
+def _unharmed(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> None:
+    """Do one repair. Its failure stops neither another repair nor the node."""
+    try:
+        repair()
+    except Exception as exc:  # noqa: BLE001  # a damaged store may hold anything
+        log.warning("twin_missing", name=core.name, kind=kind, detail=str(exc))
+
+
+def _written(core: CoalitionCore, kind: str, asset: str) -> None:
+    log.info("twin_written", name=core.name, kind=kind, asset=asset)
+
+
+def _newest(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
+    """The newest own records of a kind. They are not verified again."""
+    found = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
+    return [DecodedRecord(record, decode_body(record, form)) for record in found if record.body_bytes]
+
+
+def _end_undecided(core: CoalitionCore) -> None:
+    """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
+    for pursuit in core.requester.under_way():
+        intent = pursuit.intent.id
+        others = [(each, i, each.store.intent(i)) for each, i in together(core, intent) if i != intent]
+        if pursuit.standing not in UNDECIDED or not others:
+            continue
+        if any(row is None for *_, row in others):
+            # A coalition that is not open may have the intent.
+            if not core.coalitions.out:
+                filing.withdraw(core, intent)
+        elif any(filing.is_begun(each, i) for each, i, _ in others):
+            filing.withdraw(core, intent)
+        elif all(row is not None and row.status in ("refused", "withdrawn") for *_, row in others):
+            decisions.answer(core, intent)
+
+
+def _unfinished(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
+    """The newest steps of several coalitions with an output that one of them has not promoted."""
+    made = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
+    begun = [(r.body.intent, r.body.asset, r.body.last or r.body.partition) for r in _newest(core, Start)]
+    for newest in (made, begun):
+        outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
+        for intent, asset, partition in newest:
+            outputs[intent].add((asset, partition))
+        for intent, places in islice(outputs.items(), NEWEST_MAX):
+            linked = together(core, intent)
+            asked = ((each, each.holdings.get(i, Intent)) for each, i in linked if len(linked) > 1)
+            shares = [_Share(each, record) for each, record in asked if record is not None]
+            if len(shares) > 1 and any(each.lacks(*place) for each in shares for place in places):
+                yield frozenset(i for _, i in linked), shares
+
+
+def _start_in(other: _Share, source: _Share, made: Actuation) -> str:
+    """The start in another coalition under which a twin is recorded, as `actuations` chooses it.
+
+    Raises:
+        Refused: `start_unknown`.
+    """
+    started = source.core.holdings.get(made.start, Start)
+    found = other.starts.get((made.asset, made.partition, started.body.run.run)) if started else None
+    if not found:
+        raise Refused("start_unknown", f"the work on {made.asset} has no start there")
+    return found[-1].id.hex()
+
+
+def _repair_versions(source: _Share, other: _Share) -> None:
+    promoted = (each for each in only(Actuation, source.records) if each.header.outcome == "promoted")
+    missing = [each for each in promoted if other.lacks(each.body.asset, each.body.partition)]
+    # An intent lists each asset after those that it is made from.
+    order = [group.asset for group in source.intent.body.classes]
+    for asset in sorted({each.body.asset for each in missing}, key=order.index):
+        versions = [each for each in missing if each.body.asset == asset]
+        withheld = _withheld(source, asset)
+        forms = [_form_of(each.body, other, _start_in(other, source, each.body)) for each in versions]
+        actuations.record_twins(
+            other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
+        )
+        _written(other.core, "actuation", asset)
+        for version in versions:
+            pass_on(source.core, version)
+
+
+def _form_of(made: Actuation, other: _Share, start: str) -> ActuationForm:
+    content = made.content
+    return ActuationForm(
+        other.intent.id.hex(),
+        start,
+        made.asset,
+        content.digest.hex(),
+        content.size,
+        content.media_type,
+        made.partition,
+        content.rows,
+        columns=list(map(column_as_written, content.columns)),
+        duration_ms=made.metering.duration_ms,
+        bound_by=content.bound_by or "",
+        subjects=(made.subjects or b"").hex(),
+        pseudonym_keys=list(made.pseudonym_keys),
+        signature=made.signature,
+        seal=made.seal or b"",
+        salted=content.salted,
+    )
+
+
+def _withheld(source: _Share, asset: str) -> dict[str, list[WithheldForm]]:
+    """The rows that obligations took from the versions of an asset under an intent, by partition."""
+    found: defaultdict[str, list[WithheldForm]] = defaultdict(list)
+    for skip in count(0, QUERY_ROWS_MAX):
+        page = source.core.store.withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
+        for row in (row for _, row in page if row.intent == source.intent.id):
+            found[row.partition].append(WithheldForm(row.obligation, row.column, row.rows, list(row.values)))
+        if not page or page[-1][0] < source.intent.header.at:
+            break
+    return found
+
+
+def _repair_discards(source: _Share, other: _Share) -> None:
+    def staged(share: _Share) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[Actuation]]]:
+        found = (each for each in only(Actuation, share.records) if each.header.outcome == "staged")
+        return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in found]
+
+    held = Counter(key for key, _ in staged(other))
+    for key, record in staged(source):
+        held[key] -= 1
+        said = next(iter(verdicts_on(source.core, record)), None)
+        if held[key] >= 0 or said is None or not other.lacks(*key[:2]):
+            continue
+        made = _form_of(record.body, other, _start_in(other, source, record.body))
+        content = made.intent, made.start, made.asset, made.digest, made.size, made.media_type
+        causes, has_passed = list(map(cause_form, said.body.checks)), said.header.outcome == "passed"
+        actuations.discard_twin(
+            other.core,
+            DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed),
+            salted=made.salted,
+        )
+        _written(other.core, "actuation", made.asset)
+
+
+def _repair_starts(first: _Share, other: _Share) -> None:
+    """Begin the outputs that only the first coalition has begun. No work has followed such a start."""
+    ended = {each.body.start for each in first.records if isinstance(each.body, Actuation)}
+    missing: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for (asset, partition, run), begun in first.starts.items():
+        twins = other.starts.get((asset, partition, run), [])
+        is_behind = len(twins) < len(begun) and all(each.header.at <= begun[-1].header.at for each in twins)
+        if is_behind and begun[-1].id not in ended and other.lacks(asset, partition):
+            missing[asset, run].append(partition)
+    runs = sorted({run for *_, run in first.starts})
+    for (asset, run), (partition, *also) in missing.items():
+        starts.start_twin(
+            other.core, StartForm(other.intent.id.hex(), asset, partition, run, runs, also=also)
+        )
+        _written(other.core, "start", asset)
+
+
+def _repair_checks(core: CoalitionCore) -> None:
+    """Record the newest result of each check for the twins that have fewer results of it."""
+    results = (each.header for each in _newest(core, Observation) if each.body.claim == ASSET_CHECK)
+    for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
+        made = core.holdings.get(version, Actuation)
+        if made is None:
+            continue
+        for other, twin in core.coalitions.twins(core, made):
+            there = checks_of(other, twin)
+            for check, observations in checks_of(core, made).items():
+                if (last := _last_beyond(observations, there.get(check, []))) is not None:
+                    severity: Any = last.body.parameters.get("severity", "error")
+                    place, passed = twin.body.partition, last.header.outcome == "passed"
+                    checked(other, CheckForm(twin.body.asset, twin.id.hex(), check, passed, place, severity))
+                    _written(other, "observation", twin.body.asset)
+
+
+def _last_beyond(
+    results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
+) -> VerifiedRecord[Observation] | None:
+    """The newest result of which the twin has fewer, unless the twin has a later result."""
+    more = Counter(each.header.outcome for each in results) - Counter(each.header.outcome for each in twins)
+    last = max((r for r in results if r.header.outcome in more), key=lambda r: r.header.at, default=None)
+    return last if last is not None and all(each.header.at <= last.header.at for each in twins) else None

@@ -1,0 +1,496 @@
+"""New keys for a node, and the records that are signed again for them: its certificate, and its old key's credentials.
+
+A node gets new keys when it is restored from a backup, when its key was lost or stolen, and whenever its organization
+wants so (docs/recovery.md).
+
+The same function signs records again whose key an epoch has taken from the organization. It signs only those that the
+user names: if that key was stolen, the thief may have signed some of them. The node then keeps its key if its
+certificate still counts.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Container, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.signing import SigningKey, key_id
+from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.node.client import NodeError, NodeNotRunningError
+from comity.node.coalition.cards import Card, read_card, write_card
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.founding import certificate_for, certify, epoch_of, with_node
+from comity.node.home.devices import KeyName
+from comity.node.home.home import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
+from comity.node.home.keystore import (
+    SEED_BYTES,
+    companion,
+    create_key,
+    load_key,
+    load_public,
+    load_seed,
+    write_companion,
+)
+from comity.node.home.owner_files import write_file
+from comity.node.maintenance.disk_set_back import note_set_back
+from comity.node.maintenance.home_coalition import keep_coalition
+from comity.node.signing.counterparts import hands_of, known_records, revoked_by
+from comity.node.signing.credentials import revocation_of, sequence_number
+from comity.node.signing.hand import PREFIX_MIN, Hand, now
+from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey
+from comity.protocol.errors import ConfigError, DecodeError, VerificationError
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.kinds import kinds_with
+
+ALL: Final = "all"
+"""A word instead of an id: all records that a dropped key had signed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """A theft of the node's keys.
+
+    Attributes:
+        since: from when their signatures are in doubt, in seconds since 1970; 0 if nobody knows.
+    """
+
+    since: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Renewed:
+    """The records that were signed for new keys, and what is left to do.
+
+    Attributes:
+        new_key: whether the node has a new key. It keeps its key if only records of dropped keys were signed again.
+        again: records that replace others, beside the certificate.
+        void: records that no longer count, because their signer's key was dropped, and that were not signed again.
+        revocations: the revocations of the old certificates, and of the credentials that the old keys held.
+        running: whether the node runs, with its old keys.
+        delegated_anew: subjects whose credentials depend on a replaced one. Their delegators have to sign again.
+        automation: id in hex of the credential that replaces the one in the settings; empty if none does.
+        unknown: whether the other members cannot know the new transport key. One of them has to join with the home's
+            file.
+        set_back: whether the node's disk was set back, so that the renewal counts as a restore.
+    """
+
+    new_key: bool
+    certificate: SignedRecord
+    again: tuple[SignedRecord, ...]
+    void: tuple[SignedRecord, ...]
+    revocations: tuple[SignedRecord, ...]
+    running: bool
+    delegated_anew: tuple[str, ...]
+    automation: str = ""
+    unknown: bool = False
+    set_back: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """The records of an organization that have neither ended nor been revoked.
+
+    Attributes:
+        counting: records that count in the newest epoch.
+        void: records of a key that the organization has dropped, if no other record has replaced them.
+    """
+
+    counting: list[SignedRecord]
+    void: list[SignedRecord]
+
+
+def renew(
+    hand: Hand,
+    organization_key: KeyName | None,
+    *,
+    days: int,
+    again: Sequence[str] = (),
+    taken: Taken | None = None,
+) -> Renewed:
+    """Give a home's node new keys, in all of its coalitions. The old ones work until its next start.
+
+    With `again`, a node whose certificate counts keeps its keys.
+
+    If a call was interrupted, the next call goes on with the keys that it had made.
+
+    Args:
+        organization_key: the organization's key, if the home neither holds nor remembers it.
+        days: how long the new certificate holds.
+        again: which records of dropped keys to sign again: the beginnings of their ids, or `ALL`.
+        taken: given if the old keys were stolen. The transport key is then new, too, and the records that vouch for the
+            old keys are revoked as soon as the node starts. The members learn of the new keys from the running node.
+
+    Raises:
+        ConfigError: the home belongs to no coalition, the organization's key is not here, or `again` names nothing.
+        NodeError: `taken` is given, and the node does not run.
+        StoreError: the store cannot be read.
+    """
+    hands = hands_of(hand)
+    signer = hands[0].organization(organization_key, hands[0].coalition_id())
+    card = read_card(hand.home.card)
+    authors = {each: _author(signer, each, organization_key) for each in hands}
+    held = {each: _held(each, each.coalition(), signer.member) for each in hands}
+    void = [record for each in held.values() for record in each.void]
+    wanted = _named(void, again)
+    running = _runs(hands[0], needed=taken is not None)
+    connected = taken is None and hand.home.key(TRANSPORT_KEY).exists()
+    valid = {each: _valid_certificate(each, each.coalition(), card) for each in hands if again and connected}
+    keeps = bool(valid) and all(valid.values())
+    names = () if keeps else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY)
+    seeds = {name: _seed(_next(hand.home, name, taken)) for name in names}
+    staged = {name: SigningKey.from_seed(seed) for name, seed in seeds.items()}
+    newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
+    signed: list[_Signed] = []
+    for coalition_hand, author in authors.items():
+        certificate = (keeps and valid[coalition_hand]) or certify(
+            author, newer, now(), days=days, number=sequence_number()
+        )
+        own = [record for record in wanted if record.header.coalition == author.coalition]
+        signed.append(
+            _sign(
+                coalition_hand,
+                author,
+                (card, newer),
+                certificate,
+                Held(held[coalition_hand].counting, own),
+                taken,
+            )
+        )
+    # Nothing is written before the last signature: the organization's key may be in a device that fails.
+    _stage(hand.home, seeds, taken)
+    for coalition_hand, its in zip(authors, signed, strict=True):
+        _keep(
+            coalition_hand.home,
+            coalition_hand.coalition(),
+            newer,
+            (its.certificate, *its.anew.values(), *its.back),
+        )
+        if running:
+            _tell(coalition_hand, (its.certificate, *its.anew.values()))
+    write_card(hand.home.card, newer)
+    _put_in_place(hand.home, names, taken)
+    anew = {was: new for each in signed for was, new in each.anew.items()}
+    automation = anew.get(hand.config().automation or b"")
+    return Renewed(
+        bool(staged),
+        signed[0].certificate,
+        again=tuple(anew.values()),
+        void=tuple(record for record in void if record not in wanted),
+        revocations=tuple(record for each in signed for record in each.back),
+        running=running,
+        delegated_anew=_delegated_below([r for each in held.values() for r in each.counting], anew),
+        automation=automation.id.hex() if automation is not None else "",
+        unknown=TRANSPORT_KEY in staged and not running,
+        set_back=note_set_back(hand.home, hand.config(), key_id(newer.node_key)),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Signed:
+    """The records for new keys in one coalition. `anew` are by the ids of the records that they replace."""
+
+    certificate: SignedRecord
+    anew: dict[bytes, SignedRecord]
+    back: tuple[SignedRecord, ...]
+
+
+def _sign(
+    hand: Hand,
+    author: Author,
+    cards: tuple[Card, Card],
+    certificate: SignedRecord,
+    held: Held,
+    taken: Taken | None,
+) -> _Signed:
+    """Sign the records of one coalition for the newer of two cards.
+
+    Args:
+        held: the organization's records there, with only those void ones that are to be signed again.
+    """
+    card, newer = cards
+    # A thief of the newest key may have the earlier ones, too: none of them was revoked when it was replaced. An
+    # interrupted call may already have written the card, or certified the new key.
+    fresh = newer.node_key
+    certificates = [record for record in _certificates(hand, card) if _key_of(record) != fresh]
+    had = {key for key in (card.node_key, *map(_key_of, certificates)) if key != fresh}
+    rooted = [record for record in held.counting if record.header.authority is None]
+    old = [*(r for r in rooted if _holder(r) == card.node_key != fresh), *held.void]
+    anew = {record.id: signed_again(author, record, had, fresh) for record in old}
+    back: tuple[SignedRecord, ...] = ()
+    if taken is not None:
+        under_old_keys = [r for r in held.counting if _holder(r) in had]
+        back = tuple(
+            revocation_of(author, r, "key_stolen", taken.since) for r in (*certificates, *under_old_keys)
+        )
+    return _Signed(certificate, anew, back)
+
+
+def _newer_card(
+    card: Card, staged: Mapping[str, SigningKey], author: Author, present: Collection[PublicKey]
+) -> Card:
+    return replace(
+        card,
+        # An epoch that a ballot chose may have replaced the key on the card.
+        organization_key=card.organization_key if card.organization_key in present else author.signer.public,
+        node_key=staged[NODE_KEY].public if NODE_KEY in staged else card.node_key,
+        transport_key=staged[TRANSPORT_KEY].public.value if TRANSPORT_KEY in staged else card.transport_key,
+    )
+
+
+def _author(signer: Author, hand: Hand, named: KeyName | None) -> Author:
+    file = hand.coalition()
+    author = replace(signer, coalition=file.coalition)
+    keys = file.keys_of(author.member)
+    if keys and named is None and author.signer.public not in keys:
+        # While a key is being replaced, the coalitions of a home have different keys.
+        author = hand.organization(None, file.coalition)
+    if not keys:
+        raise ConfigError(
+            f"{author.member} is not a member in epoch {len(file.epochs) - 1}, so its signatures do not count. To come "
+            "back, send this node's card to a member, which runs: comity coalition admit CARD"
+        )
+    if author.signer.public not in keys:
+        raise ConfigError(
+            f"the newest epoch of {file.name} has another key for {author.member} than this one: name the right "
+            "one with --organization-key. If you are replacing the key, add the new one in each coalition first"
+        )
+    return author
+
+
+def _runs(hand: Hand, *, needed: bool) -> bool:
+    hand.await_start()
+    try:
+        hand.reader().status()
+    except NodeNotRunningError:
+        if needed:
+            raise
+        return False
+    return True
+
+
+def _seed(path: Path) -> bytes:
+    """The seed of a new key, or of the one that an interrupted call had made."""
+    return load_seed(path) if path.exists() else secrets.token_bytes(SEED_BYTES)
+
+
+def _stage(home: Home, seeds: Mapping[str, bytes], taken: Taken | None) -> None:
+    """Write new keys beside the old ones."""
+    for name, seed in seeds.items():
+        path = _next(home, name, taken)
+        if path.exists() and load_seed(path) == seed:
+            write_companion(path, SigningKey.from_seed(seed).public)
+        else:
+            create_key(path, seed=seed)
+
+
+def _next(home: Home, name: str, taken: Taken | None) -> Path:
+    """Return the file of a new key before it replaces the old one.
+
+    After a theft it is another file: the thief may also have a key that an earlier renewal had left beside the old one.
+    """
+    return home.key(f"{name}.next" if taken is None else f"{name}.after-theft")
+
+
+def _keep_for_ballots(home: Home, taken: Taken | None) -> None:
+    """Keep the old key of the node: the newest epoch may name it for ballots, or a draft of the next one.
+
+    After a theft, remove all earlier keys.
+    """
+    if taken is not None:
+        for kept in home.ballot_keys():
+            kept.unlink()
+            companion(kept).unlink(missing_ok=True)
+        return
+    old = home.key(NODE_KEY)
+    if old.exists():
+        key = load_key(old)
+        kept = home.key(f"{BALLOT_KEY}-{key.key_id.hex()[:16]}")
+        write_file(kept, old.read_bytes())
+        write_companion(kept, key.public)
+
+
+def _put_in_place(home: Home, names: Sequence[str], taken: Taken | None) -> None:
+    """Replace old keys by the new ones, and remove everything that is left of the old keys."""
+    if names:
+        _keep_for_ballots(home, taken)
+    for name in names:
+        new, old = _next(home, name, taken), home.key(name)
+        # Remove the old companion first: a key can be read without a companion, but not with that of another key.
+        companion(old).unlink(missing_ok=True)
+        new.replace(old)
+        companion(new).replace(companion(old))
+        left = _next(home, name, None)
+        left.unlink(missing_ok=True)
+        companion(left).unlink(missing_ok=True)
+
+
+def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
+    directory = KeyDirectory()
+    for epoch in file.epochs:
+        directory.admit_members(epoch_of(epoch).members)
+    found = [
+        record
+        for kind in kinds_with("signed_again")
+        for record in known_records(hand, kind, member)
+        if record.header.authority is not None or _is_genuine(record, directory)
+    ]
+    back = revoked_by(hand, member)
+    keys = {key_id(key) for key in file.keys_of(member)}
+    counting = [r for r in found if r.header.authority is not None or r.header.key in keys]
+    # A revoked or ended record still replaces the one before it: ending it was not meant to bring the earlier one back.
+    replaced = {getattr(decode_body(record), "previous", None) for record in counting}
+    named = {(r.header.kind, r.header.name) for r in counting if r.header.kind != "credential"}
+    void = [
+        r
+        for r in found
+        if r not in counting and r.id not in replaced and (r.header.kind, r.header.name) not in named
+    ]
+    return Held(_in_force(counting, back), _in_force(void, back))
+
+
+def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
+    """Return whether an organization's key has signed a record.
+
+    The store is not trusted here: it may come from a backup that somebody else wrote.
+    """
+    try:
+        verify(record, directory)
+    except (VerificationError, DecodeError):
+        return False
+    return True
+
+
+def _in_force(records: Sequence[SignedRecord], back: Container[bytes]) -> list[SignedRecord]:
+    newest: dict[tuple[str, str], int] = {}
+    for record in records:
+        header = record.header
+        if header.name:
+            newest[header.kind, header.name] = max(newest.get((header.kind, header.name), 0), header.number)
+    at = now()
+    return [
+        record
+        for record in records
+        if record.id not in back
+        and getattr(decode_body(record), "not_after", 0) not in range(1, at)
+        # All credentials of one subject count. If other records share a name, only the newest counts.
+        and (
+            record.header.kind == "credential"
+            or record.header.number >= newest.get((record.header.kind, record.header.name), 0)
+        )
+    ]
+
+
+def _named(void: Sequence[SignedRecord], again: Sequence[str]) -> list[SignedRecord]:
+    """Return the records that the user names, each by the beginning of its id."""
+    if ALL in again:
+        return list(void)
+    wanted: list[SignedRecord] = []
+    for word in again:
+        found = [record for record in void if record.id.hex().startswith(word.lower())]
+        if len(found) != 1 or len(word) < PREFIX_MIN:
+            raise ConfigError(
+                f"{word!r:.80} is the beginning of the id of {len(found)} records that a dropped key signed: name "
+                f"one by at least {PREFIX_MIN} digits, or {ALL}"
+            )
+        wanted += found
+    return wanted
+
+
+def has_dropped_key(home: Home) -> bool:
+    """Whether the organization's key in the home was in force once, and is so in no coalition any more."""
+    path = home.key(ORGANIZATION_KEY)
+    with suppress(ConfigError):
+        key, member = load_public(companion(path)), read_card(home.card).member
+        files = [read_coalition(each.coalition) for each in home.places()]
+        had = any(key in each.keys for f in files for epoch in f.epochs for each in epoch_of(epoch).members)
+        return path.exists() and had and all(key not in file.keys_of(member) for file in files)
+    return False
+
+
+def held_credentials(hand: Hand, member: str) -> list[SignedRecord]:
+    """Return an organization's credentials in the home's store that count, and are neither ended nor revoked.
+
+    Raises:
+        ConfigError: the home belongs to no coalition.
+        StoreError: the store cannot be read.
+    """
+    return [r for r in _held(hand, hand.coalition(), member).counting if r.header.kind == "credential"]
+
+
+def _holder(record: SignedRecord) -> PublicKey | None:
+    body = decode_body(record)
+    return body.key if isinstance(body, Credential) else None
+
+
+def signed_again(
+    author: Author, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
+) -> SignedRecord:
+    """Sign a record again with the organization's current key. Credentials of the old keys go to `new_key`."""
+    body = decode_body(record)
+    changes: dict[str, Any] = {"salt": NO_SALT}
+    if isinstance(body, Credential):
+        changes |= {"previous": record.id, "key": new_key if body.key in old_keys else body.key}
+    header = record.header
+    return author.write(
+        header.kind,
+        msgspec.structs.replace(body, **changes),
+        now(),
+        subject=header.subject,
+        name=header.name,
+        number=sequence_number() if header.name else 0,
+        realm=header.realm,
+    )
+
+
+def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
+    """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
+    back = revoked_by(hand, card.member)
+    found: list[SignedRecord] = []
+    for record in known_records(hand, "node_certificate", card.member):
+        body = decode_body(record, NodeCertificate)
+        if body.node == card.node and now() < body.not_after and record.id not in back:
+            found.append(record)
+    return sorted(found, key=lambda record: record.id)
+
+
+def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRecord | None:
+    """Return the certificate of the home's present keys, if a present key of the organization has signed it."""
+    path = hand.home.key(NODE_KEY)
+    # After an interrupted renewal, the card may name a key that is not in place yet.
+    if not path.exists() or load_key(path).public != card.node_key:
+        return None
+    signers = {key_id(key) for key in file.keys_of(card.member)}
+    counting = [record for record in _certificates(hand, card) if record.header.key in signers]
+    return certificate_for(counting, card.node, card.node_key)
+
+
+def _key_of(certificate: SignedRecord) -> PublicKey:
+    return decode_body(certificate, NodeCertificate).key
+
+
+def _keep(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
+    """Add records to the coalition file. A node reads them from it when it starts."""
+    members = with_node(file.members, card)
+    known = {record.id: record for record in (*file.records, *records)}
+    keep_coalition(home, CoalitionFile(file.name, file.made, members, tuple(known.values()), file.draft))
+
+
+def _tell(hand: Hand, records: Sequence[SignedRecord]) -> None:
+    """Let the running node publish records. It reads those that it does not take now when it starts."""
+    client = hand.operator()
+    for record in records:
+        with suppress(NodeError):
+            client.submit_record(record.encoded())
+
+
+def _delegated_below(held: Sequence[SignedRecord], above: Container[bytes | None]) -> tuple[str, ...]:
+    """Return the subjects of credentials that were delegated from a replaced one."""
+    below = [record for record in held if record.header.authority in above]
+    return tuple(sorted({body.subject for r in below if isinstance(body := decode_body(r), Credential)}))

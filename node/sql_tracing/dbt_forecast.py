@@ -1,0 +1,74 @@
+"""Foresees the sources of the columns of a dbt model from its code, before dbt has rendered the Jinja in it.
+
+A forecast can miss a source. The process of dbt reads the compiled SQL again (`steps/dbt/lost_classes.py`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Final
+
+from comity.node.sql_tracing.columns import ALL_COLUMNS, MACRO, MARK, UNNAMED, SqlSources
+from comity.node.sql_tracing.sources import sql_sources
+
+MODELS_KEPT_MAX: Final = 4_096
+"""Queries whose sources are cached: a process asks for the same models at each launch."""
+
+_CALL: Final = r"(?:(?!\}\}).)*\}\}"
+_SILENT: Final = re.compile(r"\{#.*?#\}|\{\{-?\s*config\s*\(" + _CALL, re.DOTALL)
+_BLOCK: Final = re.compile(r"\{%.*?%\}", re.DOTALL)
+_TABLE: Final = re.compile(r"\{\{-?\s*(?:ref|source|this)\b" + _CALL, re.DOTALL)
+_NAME: Final = re.compile(r"(\bas\s+)\w*(?:\{\{" + _CALL + r"\w*)+", re.DOTALL | re.IGNORECASE)
+_MACRO: Final = re.compile(r"\{\{" + _CALL, re.DOTALL)
+_TEXT: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
+
+
+@lru_cache(maxsize=MODELS_KEPT_MAX)
+def forecast(code: str, dialect: str) -> SqlSources:
+    """The sources in the query of a model, compiled or with Jinja."""
+    plain = _TABLE.sub(_as_table, _SILENT.sub(" ", code))
+    sql = _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", _BLOCK.sub(" ", plain))
+    sql = _MACRO.sub(_as_call, sql)
+    found = sql_sources(sql, dialect)
+    if found.is_read or sql != plain:
+        return found
+    # The database may understand what sqlglot does not. Any word may then be the name of a column.
+    words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
+    return SqlSources([(each, frozenset({ALL_COLUMNS})) for each in words], complete=False)
+
+
+def _as_table(call: re.Match[str]) -> str:
+    """A table under its last name, which the query may use without an alias."""
+    names = [each[1:-1] for each in _TEXT.findall(call[0].partition("=")[0])]
+    return f'{MARK}schema."{names[-1] if names else "this"}"'
+
+
+def _as_call(macro: re.Match[str]) -> str:
+    """A macro as a function of every name in the texts that it is given."""
+    names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_TEXT.findall(macro[0])))
+    return f"{MACRO}({', '.join(map(_quoted, names))})"
+
+
+def _quoted(name: str) -> str:
+    return ".".join(f'"{part}"' for part in name.split("."))
+
+
+def over_all_steps(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
+    """By column of some queries that read each other: the columns under other names that it is made from."""
+    found: dict[str, list[str]] = {}
+    for name in {name for step in steps for name in step}:
+        reached = {(name, -1)}
+        waiting = list(reached)
+        while waiting:
+            read, reader = waiting.pop()
+            # A query does not read its own result.
+            more = {
+                (each, at) for at, step in enumerate(steps) if at != reader for each in step.get(read, ())
+            }
+            waiting += more - reached
+            reached |= more
+        if others := sorted({each for each, _ in reached} - {name}):
+            found[name] = others
+    return found

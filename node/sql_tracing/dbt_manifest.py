@@ -1,0 +1,250 @@
+"""Reads from the manifest of a dbt project which tables it has, with the asset names that dagster-dbt gives them.
+
+`dbt parse` writes the manifest to `target/manifest.json`, and dagster-dbt keeps the same content in memory. Neither dbt
+nor Dagster has to be installed here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, cast
+
+import msgspec
+
+from comity.node.sql_tracing.dbt_forecast import forecast, over_all_steps
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import asset_spelled
+
+_TABLES: Final = ("model", "seed", "snapshot", "source")
+_BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")
+
+
+class _Dagster(msgspec.Struct, frozen=True):
+    """The metadata `dagster`."""
+
+    asset_key: str | tuple[str, ...] = ()
+
+
+class _Contract(msgspec.Struct, frozen=True):
+    enforced: bool = False
+
+
+class _Config(msgspec.Struct, frozen=True):
+    meta: dict[str, Any] | None = None
+    schema: str | None = None
+    materialized: str | None = None
+    contract: _Contract | None = None
+    unique_key: object = None
+    updated_at: object = None
+    snapshot_meta_column_names: dict[str, str | None] | None = None
+
+
+class _Column(msgspec.Struct, frozen=True):
+    meta: dict[str, Any] | None = None
+    config: _Config | None = None
+    data_type: str | None = None
+
+
+class _Above(msgspec.Struct, frozen=True):
+    nodes: tuple[str, ...] = ()
+
+
+class _Node(msgspec.Struct, frozen=True):
+    resource_type: str
+    name: str
+    source_name: str = ""
+    alias: str | None = None
+    version: str | float | None = None
+    meta: dict[str, Any] | None = None
+    config: _Config = _Config()
+    columns: dict[str, _Column] = {}
+    depends_on: _Above = _Above()
+    language: str = "sql"
+    raw_code: str = ""
+    compiled_code: str | None = None
+
+    @property
+    def is_table(self) -> bool:
+        return self.resource_type in _TABLES and self.config.materialized != "ephemeral"
+
+
+class DbtStatement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The metadata `comity` of a table or a column in dbt."""
+
+    data_class: str
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    nodes: dict[str, _Node]
+    sources: dict[str, _Node]
+
+
+@dataclass(frozen=True, slots=True)
+class DbtTable:
+    """A model, seed, snapshot or source. Ephemeral models have no table.
+
+    Attributes:
+        id: dbt's unique id, such as `model.shop.orders`.
+        asset: the name of the asset in Dagster, without the member's domain.
+        parents: the ids of the tables that it reads, through ephemeral models, too.
+        meta: the metadata that the project states.
+        columns: the metadata of each column that the project describes.
+        types: the declared types of columns.
+        described: reads the classes and sources of its columns, which takes some time.
+        contract: whether dbt enforces that the table has exactly these columns.
+    """
+
+    id: str
+    asset: str
+    parents: tuple[str, ...]
+    meta: Mapping[str, Any]
+    columns: Mapping[str, Mapping[str, Any]]
+    contract: bool
+    types: Mapping[str, str]
+    described: Callable[[], DbtColumns] = field(compare=False)
+
+
+def dbt_tables(manifest: object) -> list[DbtTable]:
+    """The tables of a project, from the decoded JSON of its manifest.
+
+    Raises:
+        ConfigError: this is not a manifest of dbt.
+    """
+    try:
+        read = msgspec.convert(manifest, _Manifest)
+        nodes = read.nodes | read.sources
+        keys = {unique_id: _asset_key(node) for unique_id, node in nodes.items() if node.is_table}
+    except msgspec.ValidationError as exc:
+        raise ConfigError(f"this is not a manifest of dbt: {exc}") from exc
+    return [
+        DbtTable(
+            id=unique_id,
+            asset=asset_spelled("/".join(key)),
+            parents=tuple(_parents(nodes[unique_id], nodes)),
+            meta=_meta(nodes[unique_id]),
+            columns={name: _meta(column) for name, column in nodes[unique_id].columns.items()},
+            contract=(nodes[unique_id].config.contract or _Contract()).enforced,
+            types={n: each.data_type for n, each in nodes[unique_id].columns.items() if each.data_type},
+            described=partial(dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
+        )
+        for unique_id, key in keys.items()
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class DbtColumns:
+    """The statements of a dbt project on the columns of one table.
+
+    Attributes:
+        classes: the class that `meta` gives a column.
+        sources: the columns under other names that a column is made from, in lower case; or `ALL_COLUMNS`.
+        complete: whether the sources of all columns could be read.
+        is_checked: whether the sources are read again before dbt builds the table. That needs SQL.
+    """
+
+    classes: Mapping[str, str]
+    sources: Mapping[str, list[str]]
+    complete: bool
+    is_checked: bool = True
+
+
+def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
+    """The classes and sources of the columns of one table. The ephemeral models that it reads are part of its query.
+
+    Raises:
+        ConfigError: `meta.comity` of a column does not name a class.
+    """
+    nodes: dict[str, _Node] = {}
+    waiting = [unique_id]
+    try:
+        while waiting:
+            each = waiting.pop()
+            raw = manifest["nodes"].get(each) or manifest["sources"].get(each)
+            if raw is None or each in nodes:
+                continue
+            if each == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
+                nodes[each] = msgspec.convert(raw, _Node)
+                waiting += nodes[each].depends_on.nodes
+        stated = {
+            name: _meta(column).get("comity")
+            for node in nodes.values()
+            for name, column in node.columns.items()
+        }
+        classes = {
+            name: msgspec.convert(said, DbtStatement).data_class for name, said in stated.items() if said
+        }
+    except msgspec.ValidationError as exc:
+        said = f"meta.comity of a column of {unique_id} in dbt is not of the form {{data_class: health}}"
+        raise ConfigError(f"{said}: {exc}") from exc
+    dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
+    if unique_id not in nodes or nodes[unique_id].language != "sql":
+        return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
+    # The model comes before the ephemeral models that it reads.
+    queries = [
+        forecast(node.compiled_code or node.raw_code, dialect) for node in nodes.values() if node.raw_code
+    ]
+    steps = [_added_by_dbt(nodes[unique_id]), *(dict(query.columns) for query in queries)]
+    return DbtColumns(classes, over_all_steps(steps), all(query.complete for query in queries))
+
+
+def _added_by_dbt(node: _Node) -> dict[str, frozenset[str]]:
+    """The sources of the columns that dbt adds to a snapshot. The first one is a hash of the key and the time."""
+    if node.resource_type != "snapshot":
+        return {}
+    config, renamed = node.config, node.config.snapshot_meta_column_names or {}
+    key, time = (
+        frozenset(re.findall(r"\w+", str(each or "").lower()))
+        for each in (config.unique_key, config.updated_at)
+    )
+    added = {"dbt_scd_id": key | time, "dbt_updated_at": time, "dbt_valid_from": time, "dbt_valid_to": time}
+    return {(renamed.get(name) or name).lower(): read for name, read in added.items()}
+
+
+def dbt_keeps_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
+    """Whether a run of a model may leave older rows in its table. Any materialization of a project's own may."""
+    raw: Any = manifest["nodes"].get(unique_id) or {}
+    config: Any = raw.get("config", {})
+    kind = config.get("materialized", "table")
+    return kind not in _BUILT_ANEW and not (kind == "incremental" and config.get("full_refresh") is True)
+
+
+def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
+    """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
+    raw: Any = manifest["nodes"].get(unique_id) or {}
+    meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
+    said: Any = meta.get("comity")
+    return cast("dict[str, object]", said).get("subject") if isinstance(said, dict) else None
+
+
+def _meta(described: _Node | _Column) -> dict[str, Any]:
+    """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
+    return (described.config.meta if described.config else None) or described.meta or {}
+
+
+def _asset_key(node: _Node) -> tuple[str, ...]:
+    """The same as `default_asset_key_fn` of dagster-dbt."""
+    key = msgspec.convert(_meta(node).get("dagster") or {}, _Dagster).asset_key
+    if key:
+        return (key,) if isinstance(key, str) else key
+    if node.resource_type == "source":
+        return node.source_name, node.name
+    if node.version:
+        return (node.alias or node.name,)
+    return (node.name,) if node.config.schema is None else (node.config.schema, node.name)
+
+
+def _parents(node: _Node, nodes: Mapping[str, _Node]) -> Iterator[str]:
+    waiting, seen = list(node.depends_on.nodes), set[str]()
+    while waiting:
+        unique_id = waiting.pop(0)
+        parent = nodes.get(unique_id)
+        if parent is None or unique_id in seen:
+            continue
+        seen.add(unique_id)
+        if parent.is_table:
+            yield unique_id
+        else:
+            waiting += parent.depends_on.nodes

@@ -1,0 +1,335 @@
+"""Rewrites sqlglot's tree of a query so that its lineage agrees with the database, or ends at an unknown column.
+
+The result is only traced, and never run. `doubt()` stands wherever a value may come from anywhere in the query.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Container, Iterable
+from typing import Any, Final
+
+from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED
+from comity.node.sql_tracing.tables import cte_of, exp, scopes, selects_of
+
+PERHAPS: Final = f"{MARK}perhaps"
+"""The table of a column that counts only in a forecast: an unknown table may have it."""
+_WITHOUT_VALUES: Final = (
+    "where",
+    "group",
+    "having",
+    "qualify",
+    "order",
+    "limit",
+    "offset",
+    "distinct",
+    "windows",
+)
+_STAR_OPTIONS: Final = ("except_", "replace", "rename")
+
+
+class UnsureError(Exception):
+    """The number, the names or the order of some columns are not known. So every column is in doubt."""
+
+
+def doubt() -> Any:
+    """A column that no table has."""
+    return exp.column("doubt", table=f"{MARK}doubt")
+
+
+def stem(name: str) -> str:
+    """A name without the endings that DuckDB gives to later columns of the same name, as in `id_1`."""
+    return re.sub(r"([_:][0-9]+)+$", "", name.lower())
+
+
+def _add(item: Any, more: Iterable[Any]) -> None:
+    """Give further sources to a column that has an alias."""
+    item.set("this", exp.Tuple(expressions=[item.this, *more]))
+
+
+def simplified(tree: Any, dialect: str) -> Any:
+    """A query in lower case, without the parts that pass no values on, and with a name for each column."""
+    for name in tree.find_all(exp.Identifier):
+        name.meta[MARK] = name.name
+        name.set("this", name.name.lower())
+    for pivot in reversed(list(tree.find_all(exp.Pivot))):
+        tree = _without_unpivot(tree, pivot)
+    for query in list(tree.find_all(exp.Select, exp.SetOperation, exp.Subquery)):
+        for key in _WITHOUT_VALUES:
+            query.set(key, None)
+    for join in list(tree.find_all(exp.Join)):
+        join.set("on", None)
+    for select in list(tree.find_all(exp.Select)):
+        select.set("expressions", [_named(each, at, dialect) for at, each in enumerate(select.selects)])
+    for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
+        # `count(COLUMNS(*))` is many columns.
+        if not part.find(exp.Columns):
+            part.replace(part.this if isinstance(part, exp.Window) else exp.Null())
+    for unnest in tree.find_all(exp.Unnest) if dialect == "postgres" else ():
+        # There, the alias of such a table is also the name of its column.
+        has_star = any(each.is_star for each in unnest.parent_select.selects)
+        if unnest.alias and not unnest.alias_column_names and not has_star:
+            unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
+    for dot in list(tree.find_all(exp.Dot)) if dialect != "postgres" else ():
+        _read_receiver(dot)
+    return tree
+
+
+def _named(item: Any, place: int, dialect: str) -> Any:
+    if isinstance(item, exp.Columns) and isinstance(item.this, exp.Star):
+        return item.this
+    if _is_macro(item):
+        return exp.Star()
+    if isinstance(item, (exp.Alias, exp.Star)) or (isinstance(item, exp.Column) and item.is_star):
+        return item
+    has_name = isinstance(item, exp.Column) or (dialect == "postgres" and isinstance(item, exp.Cast))
+    name = item.output_name if has_name else ""
+    return exp.Alias(this=item, alias=exp.to_identifier(name or f"{UNNAMED}{place}x"))
+
+
+def _is_macro(part: Any) -> bool:
+    return isinstance(part, exp.Anonymous) and part.name == MACRO
+
+
+def _read_receiver(dot: Any) -> None:
+    """Make a column of the `name` in `name.upper()`. sqlglot takes it for a schema."""
+    if not isinstance(dot.this, exp.Identifier):
+        return
+    for above in _ancestors(dot):
+        if isinstance(above, exp.Lambda) and dot.this.name in (each.name for each in above.expressions):
+            return
+    if isinstance(dot.expression, exp.Identifier):
+        dot.replace(exp.column(dot.expression.name, table=dot.this.name))
+    else:
+        dot.set("this", exp.column(dot.this.name))
+
+
+def _ancestors(part: Any) -> Iterable[Any]:
+    while (part := part.parent) is not None:
+        yield part
+
+
+def _without_unpivot(tree: Any, pivot: Any) -> Any:
+    """The tree with a SELECT in the place of an UNPIVOT that names its columns."""
+    is_clause = pivot.arg_key == "pivots"
+    source = pivot.parent if is_clause else pivot.this
+    if not pivot.args.get("unpivot") or not isinstance(source, (exp.Table, exp.Subquery)):
+        return tree
+    if is_clause:
+        items, into = pivot.fields[0].expressions, [pivot.fields[0].this, *pivot.expressions]
+        names = [name.name for each in into for name in each.find_all(exp.Identifier)]
+    else:
+        items, into = pivot.expressions, pivot.args.get("into")
+        names = [each.name for each in (into.this, *into.expressions)] if into else ["name", "value"]
+    is_plain = len(source.args.get("pivots") or ()) == is_clause and not source.args.get("joins")
+    if not is_plain or any(each.find(exp.Star, exp.Columns, exp.PositionalColumn) for each in items):
+        return tree
+    read = [column for each in items for column in each.find_all(exp.Column)]
+    values = [exp.alias_(exp.Tuple(expressions=[each.copy() for each in read]), name) for name in names[1:]]
+    star = exp.Star(except_=[exp.column(each.name) for each in read])
+    inner = source.copy()
+    inner.set("pivots", None)
+    select = exp.Select(
+        expressions=[star, exp.alias_(exp.Null(), names[0]), *values],
+        from_=exp.From(this=inner),
+        with_=pivot.args.get("with_"),
+    )
+    if is_clause:
+        source.replace(exp.Subquery(this=select, alias=pivot.args.get("alias")))
+        return tree
+    pivot.replace(select)
+    return select if pivot is tree else tree
+
+
+def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
+    """Mark what sqlglot would resolve otherwise than the database.
+
+    Args:
+        columns: the names of the columns of all tables.
+
+    Raises:
+        UnsureError: the query has such a part, and it is not within one column.
+    """
+    if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
+        raise UnsureError
+    by_place = any(not each.args.get("by_name") for each in tree.find_all(exp.SetOperation)) or any(
+        each.columns and isinstance(each.parent, (exp.CTE, exp.Subquery))
+        for each in tree.find_all(exp.TableAlias)
+    )
+    for select in list(tree.find_all(exp.Select)):
+        _check_stars(select, by_place=by_place)
+        for item in (each for each in select.selects if isinstance(each, exp.Alias)):
+            parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
+            is_one = dialect == "postgres" and not item.alias.startswith(UNNAMED)
+            if not is_one and not all(map(_is_unpacked, parts)):
+                raise UnsureError
+            if _may_spread(item, dialect) and item.alias.startswith(UNNAMED):
+                raise UnsureError
+    for part in list(tree.find_all(exp.SetOperation, exp.Subquery)):
+        if isinstance(part, exp.Subquery) and isinstance(part.this, exp.Table) and part.alias:
+            raise UnsureError
+        if part.args.get("by_name"):
+            if getattr(part.find_ancestor(exp.CTE, exp.Subquery), "alias_column_names", None):
+                raise UnsureError
+            # With this, sqlglot knows that the result has the columns of both sides.
+            part.set("side", "FULL")
+    _mark_values(tree, columns)
+
+
+def _is_unpacked(part: Any) -> bool:
+    columns = part if isinstance(part, exp.Columns) else part.find_ancestor(exp.Columns)
+    return columns is not None and bool(columns.args.get("unpack"))
+
+
+def _may_spread(item: Any, dialect: str) -> bool:
+    """Whether an item may be several columns: DuckDB's `unnest` of a struct gives one for each field."""
+    call = item.unalias().unnest()
+    is_unnest = isinstance(call, (exp.Explode, exp.Unnest))
+    return dialect != "postgres" and (
+        is_unnest or (isinstance(call, exp.Anonymous) and call.name.lower() == "unlist")
+    )
+
+
+def _check_stars(select: Any, *, by_place: bool) -> None:
+    """Check that sqlglot expands the stars of a query as the database does.
+
+    Raises:
+        UnsureError: it may not.
+    """
+    items = [each for each in select.selects if not isinstance(each, exp.Alias)]
+    stars = [each.find(exp.Star) for each in items]
+    tables, joins = [each.text("table") for each in items], list(scopes.find_all_in_scope(select, exp.Join))
+    options = [each for star in stars for key in _STAR_OPTIONS for each in star.args.get(key) or ()]
+    if options and len(items) > 1 and ("" in tables or len(set(tables)) < len(tables)):
+        raise UnsureError
+    if "" in tables and joins:
+        is_in_order = all(isinstance(each.this, exp.Table) for each in (select.args["from_"], *joins))
+        is_merged = any(each.args.get("using") or each.method == "NATURAL" for each in joins)
+        if by_place and (is_merged or not is_in_order):
+            raise UnsureError
+        if is_merged and any(each.arg_key != "except_" for each in options):
+            raise UnsureError
+        if any(each.unalias().text("table") for each in options if each.arg_key != "replace"):
+            raise UnsureError
+
+
+def _is_in_map(entry: Any) -> bool:
+    return isinstance(entry, exp.PropertyEQ) and isinstance(entry.parent.parent, exp.ToMap)
+
+
+def _mark_values(tree: Any, columns: Container[str]) -> None:
+    """Put a column or a doubt wherever an expression reads values that sqlglot does not see."""
+    aliases = {each.alias for each in tree.find_all(exp.Alias)}
+    for part in reversed(list(tree.walk())):
+        item = part.parent if isinstance(part, exp.Star) and isinstance(part.parent, exp.Column) else part
+        if isinstance(part, (exp.Star, exp.Columns, exp.PositionalColumn)):
+            if not isinstance(item.parent, exp.Select):
+                item.replace(doubt())
+        elif (
+            isinstance(part, exp.Column) and part.db and (part.parts[0].name in columns or part.db in aliases)
+        ):
+            # A field of a struct, or a column of a table in a schema.
+            part.replace(exp.Tuple(expressions=[part.copy(), exp.column(part.parts[0].name)]))
+        elif isinstance(part, exp.Identifier) and part.arg_key == "this" and _is_in_map(part.parent):
+            # Earlier versions of sqlglot take the key in `MAP {name: 1}` for a text.
+            part.replace(exp.column(part.name))
+        elif isinstance(part, exp.Lambda):
+            # sqlglot also takes the JSON operator in `upper(doc -> 'a')` for a lambda.
+            used = {each.name for each in part.this.find_all(exp.Identifier)} - aliases
+            read = [each.name for each in part.expressions if each.name in columns or each.name not in used]
+            part.set("this", exp.Tuple(expressions=[part.this, *map(exp.column, read)]))
+        elif isinstance(part, exp.Func) and not any(part.args.values()):
+            # A column may have a name such as `current_user`.
+            name = part.sql_name().lower()
+            if name in columns or name in aliases:
+                part.replace(exp.column(name))
+
+
+def after_names(tree: Any, dialect: str, unique: Container[str]) -> None:
+    """Complete a query whose stars are expanded, and whose columns have the names of their tables.
+
+    Args:
+        unique: the aliases that nothing else in the query is named.
+
+    Raises:
+        UnsureError: the columns of a part of it are not known.
+    """
+    for select in tree.find_all(exp.Select):
+        select.set("expressions", [_aliased(each) for each in select.selects])
+    for select in reversed(list(tree.find_all(exp.Select))):
+        _follow_aliases(select, unique)
+        if select is not tree:
+            _mark_shadowed(select, dialect)
+    for part in list(tree.find_all(exp.Column, exp.TableColumn)):
+        if not part.text("table"):
+            part.replace(exp.column(part.name, PERHAPS) if _is_macro(part.parent) else doubt())
+        elif part.text("db"):
+            part.replace(exp.column(part.name, part.table))
+    for union in reversed(list(tree.find_all(exp.SetOperation))):
+        _align(union)
+    for table in list(tree.find_all(exp.Table)):
+        # sqlglot follows only one round of a recursion.
+        if (cte := cte_of(table)) is not None and any(each is cte for each in _ancestors(table)):
+            for item in selects_of(cte.this)[0].selects:
+                _add(item, [doubt()])
+
+
+def _aliased(item: Any) -> Any:
+    if isinstance(item, exp.Alias):
+        return item
+    if item.is_star or not item.alias_or_name:
+        raise UnsureError
+    return exp.Alias(this=item, alias=exp.to_identifier(item.alias_or_name))
+
+
+def _follow_aliases(select: Any, unique: Container[str]) -> None:
+    """Resolve the names of earlier columns of the same SELECT, as in `SELECT a AS b, b + 1`."""
+    earlier: dict[str, Any] = {}
+    for item in select.selects:
+        for column in list(scopes.find_all_in_scope(item, exp.Column)):
+            meant = None if column.table or column.name not in unique else earlier.get(column.name)
+            if meant is not None and not meant.find(exp.Query, exp.TableColumn):
+                read = {(each.table, each.name) for each in meant.find_all(exp.Column)}
+                read.add((PERHAPS, column.name))
+                column.replace(
+                    exp.Tuple(expressions=[exp.column(name, table or None) for table, name in read])
+                )
+        earlier[item.alias] = item
+
+
+def _mark_shadowed(select: Any, dialect: str) -> None:
+    """Mark the columns of a subquery whose names may mean another of its columns."""
+    repeated = {stem(name) for name, count in Counter[str](select.named_selects).items() if count > 1}
+    spread: list[Any] = []
+    for item in select.selects:
+        is_spread = _may_spread(item, dialect)
+        read = [doubt()] if item.find(exp.Query, exp.TableColumn) else list(item.find_all(exp.Column))
+        if stem(item.alias) in repeated or spread:
+            _add(item, [doubt()] if stem(item.alias) in repeated else [each.copy() for each in spread])
+        spread += read if is_spread else ()
+
+
+def _align(union: Any) -> None:
+    """Give both sides of a union the same columns in the same order. sqlglot pairs them by their places.
+
+    Raises:
+        UnsureError: the sides do not fit.
+    """
+    sides = selects_of(union.this), selects_of(union.expression)
+    if not all(isinstance(each, exp.Select) for side in sides for each in side):
+        raise UnsureError
+    left, right = (side[0].named_selects for side in sides)
+    if not union.args.get("by_name"):
+        if len(left) != len(right):
+            raise UnsureError
+        return
+    if any(len(set(names)) < len(names) for names in (left, right)) or UNNAMED in " ".join(left + right):
+        raise UnsureError
+    for side, names in zip(sides, (left, right), strict=True):
+        for select in side:
+            items = dict(zip(names, select.selects, strict=True))
+            merged = dict.fromkeys(left + right)
+            select.set("expressions", [items.get(name) or exp.alias_(exp.Null(), name) for name in merged])
+    union.set("by_name", None)
+    union.set("side", None)

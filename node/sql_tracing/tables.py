@@ -1,0 +1,270 @@
+"""The tables that a query reads, in sqlglot's tree: their columns, and the most that the query can take from them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, Final
+
+from comity.node.sql_tracing.columns import ALL_COLUMNS, MARK, ColumnsOf
+
+exp: Any = import_module("sqlglot").exp
+scopes: Any = import_module("sqlglot.optimizer.scope")
+
+EVERYTHING: Final = frozenset({ALL_COLUMNS})
+
+
+class Tables:
+    """Gives each table of a query a name of its own. Its former name stays as its alias.
+
+    Attributes:
+        columns: for each table, the names by which the query knows its columns, each with the real names.
+        unknown: the tables whose columns are not known. Each has one column that stands for all others.
+    """
+
+    def __init__(self, tree: Any, dialect: str, columns_of: ColumnsOf | None) -> None:
+        self.columns: dict[str, dict[str, frozenset[str]]] = {}
+        self.unknown: set[str] = set()
+        for table in list(tree.find_all(exp.Table)):
+            if table.this.find(exp.Column):
+                continue
+            if cte_of(table) is not None:
+                _rename_in_subquery(table)
+                continue
+            name, renamed = f"{MARK}{len(self.columns)}", [each.lower() for each in table.alias_column_names]
+            if isinstance(table.this, exp.GenerateSeries):
+                self.columns[name] = dict.fromkeys(renamed or [_series(table, dialect)], frozenset[str]())
+            elif (real := columns_of and _real_columns(table, dialect, columns_of)) is None:
+                self.unknown.add(name)
+                self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], EVERYTHING)
+            else:
+                names = [*renamed, *(each.lower() for each in real[len(renamed) :])]
+                if len(set(names)) != len(real):
+                    raise ValueError("two columns have one name")
+                self.columns[name] = {
+                    shown: frozenset({each}) for shown, each in zip(names, real, strict=True)
+                }
+            table.set("alias", exp.TableAlias(this=exp.to_identifier(table.alias_or_name or name)))
+            for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
+                table.set(key, value)
+
+    def names(self) -> set[str]:
+        """The names of the known columns of all tables."""
+        return {name for columns in self.columns.values() for name in columns}
+
+    def most(self, tree: Any) -> frozenset[str]:
+        """The sources of a column in doubt: those that the query names, and all of a table that it takes whole."""
+        named = names_in(tree)
+        found = set(named if self.unknown else ())
+        for table in tree.find_all(exp.Table):
+            columns = self.columns.get(table.name, {})
+            is_whole = bool(columns) and self._is_taken_whole(tree, table)
+            found.update(*(real for name, real in columns.items() if is_whole or name in named))
+        return frozenset(found)
+
+    def _is_taken_whole(self, tree: Any, table: Any) -> bool:
+        """Whether the query may read columns of a table without their names."""
+        if isinstance(table.parent, exp.Pivot):
+            return not table.parent.args.get("group")
+        select = table.find_ancestor(exp.Select)
+        is_joined_to_table = isinstance(getattr(table.parent, "parent", None), (exp.Table, exp.Subquery))
+        if not isinstance(table.parent, (exp.From, exp.Join)) or tree.find(exp.PositionalColumn):
+            return True
+        around = table.find_ancestor(exp.Subquery)
+        if is_joined_to_table and around is not None and around.alias:
+            # As in `(a JOIN b) AS both`.
+            return True
+        for part in select.find_all(exp.Star, exp.Columns, exp.Pivot) if select else ():
+            is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
+            if not is_of_one and part.find_ancestor(exp.Select) is select:
+                return True
+        return any(self._means_row(table, each) for each in tree.find_all(exp.Identifier))
+
+    def _means_row(self, table: Any, name: Any) -> bool:
+        """Whether a name may stand for a whole row of a table, as in `to_json(p)`, `p.*` and `p.to_json`."""
+        above, columns = name.parent, self.columns[table.name]
+        if name.name != table.alias or isinstance(above, (exp.Table, exp.TableAlias, exp.Alias)):
+            return False
+        if not isinstance(above, exp.Column):
+            return True
+        parts = [each.name for each in above.parts]
+        column = parts[min(parts.index(name.name) + 1, len(parts) - 1)]
+        if table.name in self.unknown:
+            return column in ("*", name.name)
+        return column not in columns
+
+    def suppose(self, tree: Any) -> bool:
+        """Give unknown tables the columns that the query takes from them.
+
+        Returns:
+            False if the query pairs unknown columns by their places. They are then supposed to have equal names.
+        """
+        found, is_sure = list(scopes.traverse_scope(tree)), True
+        by_query = {id(scope.expression): scope for scope in found}
+        for union in tree.find_all(exp.SetOperation):
+            sides = [any(self._below(by_query[id(each)])) for each in selects_of(union)]
+            if any(sides) and not union.args.get("by_name"):
+                is_sure = False
+                union.set("by_name", all(sides))
+        for scope in (each for each in found if isinstance(each.expression, exp.Select)):
+            sources = {name: source for name, (_, source) in scope.selected_sources.items()}
+            for join in scope.find_all(exp.Join):
+                for name in join.args.get("using") or ():
+                    for source in sources.values():
+                        self._give([source], name.name, by_query)
+            for qualifier, name in sorted(_wanted(scope, sources), reverse=True):
+                self._give([sources[qualifier]] if qualifier else list(sources.values()), name, by_query)
+        return is_sure
+
+    def _give(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
+        """Give a column to the first unknown table behind some sources, unless one of these has it."""
+        if any(self._has(each, name, by_query) for each in sources):
+            return
+        for source in sources:
+            if isinstance(source, exp.Table) and source.name in self.unknown:
+                self.columns[source.name][name] = frozenset({name})
+            elif not isinstance(source, exp.Table):
+                for select in selects_of(source.expression):
+                    self._give(_starred(by_query.get(id(select))), name, by_query)
+            if self._has(source, name, by_query):
+                return
+
+    def _has(self, source: Any, name: str, by_query: dict[int, Any]) -> bool:
+        if isinstance(source, exp.Table):
+            return name in self.columns.get(source.name, ()) or name in source.alias_column_names
+        return name in source.outer_columns or any(
+            name in _names_given(select)
+            or any(self._has(each, name, by_query) for each in _starred(by_query.get(id(select))))
+            for select in selects_of(source.expression)
+        )
+
+    def _below(self, scope: Any) -> Iterator[str]:
+        """The unknown tables whose columns a query passes on by `*`."""
+        for source in _starred(scope):
+            if isinstance(source, exp.Table):
+                yield from {source.name} & self.unknown
+            else:
+                yield from self._below(source)
+
+
+def _series(table: Any, dialect: str) -> str:
+    """The name of the column of a series of numbers or times."""
+    name = "range" if table.this.args.get("is_end_exclusive") else "generate_series"
+    return str(table.alias or name) if dialect == "postgres" else name
+
+
+def _rename_in_subquery(table: Any) -> None:
+    """Write `(SELECT * FROM w) t(x)` for `w t(x)`. sqlglot does not follow new names of the columns of a WITH."""
+    if table.alias_column_names:
+        read = exp.Select(expressions=[exp.Star()], from_=exp.From(this=exp.Table(this=table.this)))
+        kept = {key: table.args.get(key) for key in ("alias", "joins", "pivots")}
+        table.replace(exp.Subquery(this=read, **kept))
+
+
+def _real_columns(table: Any, dialect: str, columns_of: ColumnsOf) -> list[str] | None:
+    if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
+        raise ValueError("a text is run as a query")
+    bare = exp.Table(
+        **{key: each.copy() for key in ("this", "db", "catalog") if (each := table.args.get(key))}
+    )
+    for name in bare.find_all(exp.Identifier):
+        name.set("this", name.meta.get(MARK, name.name))
+    found = columns_of(tuple(each.name for each in table.parts), bare.sql(dialect))
+    return None if found is None else list(found)
+
+
+def names_in(tree: Any) -> set[str]:
+    """The names in a query that may be those of columns."""
+    return {
+        each.name
+        for each in tree.find_all(exp.Identifier)
+        if not isinstance(each.parent, exp.Table)
+        and not (isinstance(each.parent, exp.TableAlias) and each.arg_key == "this")
+        and not each.name.startswith(MARK)
+    }
+
+
+def cte_of(table: Any) -> Any:
+    """The query of a WITH that the name of a table means, or None.
+
+    Raises:
+        ValueError: a later query of the WITH has this name. Databases differ in what it means then.
+    """
+    if table.db or not table.name:
+        return None
+    path, above = {id(table)}, table.parent
+    while above is not None:
+        path.add(id(above))
+        ctes = list(getattr(above.args.get("with_"), "expressions", ()))
+        own = next((at for at, each in enumerate(ctes) if id(each) in path), len(ctes))
+        for at, cte in enumerate(ctes):
+            if cte.alias != table.name:
+                continue
+            if at > own:
+                raise ValueError("a query of a WITH reads a later one")
+            body = cte.this.unnest()
+            is_step = isinstance(body, exp.Union) and id(body.expression) in path
+            if at < own or (cte.parent.args.get("recursive") and is_step):
+                return cte
+        above = above.parent
+    return None
+
+
+def selects_of(query: Any) -> list[Any]:
+    """The queries that a union is made of, from left to right. Any other query is its own only part."""
+    found: list[Any] = []
+    waiting = [query]
+    while waiting:
+        each = waiting.pop()
+        if isinstance(each, exp.SetOperation):
+            waiting += (each.expression, each.this)
+        elif isinstance(each, exp.Subquery):
+            waiting.append(each.this)
+        else:
+            found.append(each)
+    return found
+
+
+def _names_given(select: Any) -> set[str]:
+    """The names that a query gives itself, also by `* RENAME`."""
+    items = select.selects if isinstance(select, exp.Select) else ()
+    stars = [each.find(exp.Star) for each in items if each.is_star]
+    return {
+        each.alias_or_name for each in (*items, *(new for s in stars for new in s.args.get("rename") or ()))
+    }
+
+
+def _starred(scope: Any) -> list[Any]:
+    """The sources of a query whose columns it passes on by `*`."""
+    if scope is None:
+        return []
+    if isinstance(scope.expression, exp.SetOperation):
+        # The name in sqlglot 28.
+        return list(
+            scope.set_operation_scopes if hasattr(scope, "set_operation_scopes") else scope.union_scopes
+        )
+    items = scope.expression.selects if isinstance(scope.expression, exp.Select) else ()
+    starred = {each.text("table") for each in items if each.is_star}
+    return [source for name, (_, source) in scope.selected_sources.items() if starred & {"", name}]
+
+
+def _wanted(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """The columns that a query seems to take from its tables, each after the alias of its table if it names one."""
+    select = scope.expression
+    functions = [node for node, _ in scope.selected_sources.values() if not isinstance(node, exp.Query)]
+    functions = [each for each in functions if isinstance(each, exp.UDTF) or each.find(exp.Column)]
+    # A name without a table may be a column of such a function.
+    is_open = any(not each.alias_column_names and not each.find(exp.Select) for each in functions)
+    earlier = set(sources)
+    for item in (*functions, *select.selects):
+        for column in scopes.find_all_in_scope(item, exp.Column):
+            first, *others = (each.name for each in column.parts)
+            if column.is_star or first.startswith(MARK):
+                continue
+            if others and first in sources:
+                yield first, others[0]
+            elif first not in earlier and not (is_open and item.parent is select):
+                yield "", first
+        for star in item.find_all(exp.Star) if item.is_star else ():
+            yield from ((item.text("table"), each.alias) for each in star.args.get("replace") or ())
+        earlier.add(item.alias)

@@ -1,0 +1,153 @@
+"""Traces the columns of a query with sqlglot's lineage. `sources.py` is the way in.
+
+A trace that ends at known columns of tables is believed. Any other gets all that the query can read.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any
+
+from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnsOf, SqlSources
+from comity.node.sql_tracing.rewrites import PERHAPS, UnsureError, after_names, before_names, simplified, stem
+from comity.node.sql_tracing.tables import Tables, exp, names_in, scopes, selects_of
+
+sqlglot: Any = import_module("sqlglot")
+_lineage: Any = import_module("sqlglot.lineage").lineage
+_qualify: Any = import_module("sqlglot.optimizer.qualify").qualify
+_MappingSchema: Any = import_module("sqlglot.schema").MappingSchema
+
+_Columns = list[tuple[str, frozenset[str]]]
+
+
+def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequence[str] | None) -> SqlSources:
+    """See `sql_sources`. It raises whatever sqlglot raises for a text that is not one query."""
+    dialect = dialect if sqlglot.Dialect.get(dialect) else ""
+    (tree,) = (
+        each for each in sqlglot.parse(sql, read=dialect) if each and not isinstance(each, exp.Semicolon)
+    )
+    if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table) or any(map(_hides, tree.walk())):
+        raise UnsureError
+    has_lists = any(
+        each.name == MACRO and isinstance(each.parent, exp.Select) for each in tree.find_all(exp.Anonymous)
+    )
+    tree = simplified(tree, dialect)
+    tables = Tables(tree, dialect, columns_of)
+    most, named = tables.most(tree), names_in(tree)
+    items = getattr(selects_of(tree)[0], "selects", None) or [exp.Star()]
+    by_name = any(each.is_star for each in items) or any(
+        each.args.get("by_name")
+        for each in tree.find_all(exp.SetOperation)
+        if not each.find_ancestor(exp.Select)
+    )
+    written = sorted(named) if by_name else [each.alias for each in items]
+    try:
+        if tables.unknown and result is not None:
+            raise UnsureError
+        is_sure = not tables.unknown or tables.suppose(tree)
+        columns = _columns(tree, dialect, tables, most)
+        if result is not None:
+            return SqlSources(_matched(columns, result, most, by_name=by_name))
+    except (UnsureError, sqlglot.errors.SqlglotError, LookupError, ValueError):
+        if result is not None:
+            return SqlSources([(name, most) for name in result])
+        is_sure, columns = False, [(name, most) for name in written]
+    is_named = not any(name.startswith(UNNAMED) and read for name, read in columns)
+    return SqlSources(
+        [each for each in columns if not each[0].startswith(MARK)], is_sure and is_named and not has_lists
+    )
+
+
+def _hides(part: Any) -> bool:
+    """Whether a part takes a column without its name, as `IDENTIFIER('email')` and `$2` do."""
+    if isinstance(part, exp.Parameter):
+        return bool(part.name.isdigit())
+    is_called = isinstance(part, exp.Anonymous) and part.name.lower() == "identifier"
+    return (is_called or part.key == "dynamicidentifier") and not isinstance(part.parent, exp.Table)
+
+
+def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _Columns:
+    """The columns of a query as sqlglot names them, with their sources.
+
+    Raises:
+        UnsureError: its columns are not known.
+    """
+    known = tables.names()
+    before_names(tree, dialect, known)
+    given = Counter(each.alias for each in tree.find_all(exp.Alias) if each.alias != each.this.output_name)
+    given.update(
+        name.name for each in tree.find_all(exp.TableAlias) for name in each.find_all(exp.Identifier)
+    )
+    unique = {name for name, count in given.items() if count == 1} - known
+    types = {table: dict.fromkeys(columns, "unknown") for table, columns in tables.columns.items()}
+    # All names are in lower case by now. Snowflake's rules would turn them into capitals.
+    rules = type(sqlglot.Dialect.get_or_raise(dialect))(normalization_strategy="lowercase")
+    schema = _MappingSchema(types, dialect=rules, normalize=False)
+    tree = _qualify(
+        tree,
+        dialect=rules,
+        schema=schema,
+        expand_alias_refs=False,
+        allow_partial_qualification=True,
+        validate_qualify_columns=False,
+        quote_identifiers=False,
+    )
+    after_names(tree, dialect, unique)
+    first = selects_of(tree)[0]
+    names = list(first.named_selects)
+    for place, item in enumerate(first.selects):
+        item.set("alias", exp.to_identifier(f"{MARK}{place}"))
+    scope = scopes.build_scope(tree)
+    if {id(each) for each in tree.find_all(exp.Select)} - {id(each.expression) for each in scope.traverse()}:
+        raise UnsureError
+    options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
+    return [
+        (name, _ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
+        for place, name in enumerate(names)
+    ]
+
+
+def _ends(trace: Any, tables: Tables, most: frozenset[str]) -> frozenset[str]:
+    """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
+    found: set[str] = set()
+    for node in trace.walk():
+        # The name of an end is the SQL of its column.
+        table, _, name = node.name.replace('"', "").partition(".")
+        if table == PERHAPS:
+            found |= {name} if tables.unknown else set()
+        elif isinstance(node.source, exp.Table):
+            found |= tables.columns.get(node.source.name, {}).get(name, most)
+        elif not isinstance(node.expression, (exp.Alias, exp.Identifier)) or (
+            # sqlglot does not know the tables within a LATERAL query.
+            isinstance(node.source, exp.UDTF) and node.source.find(exp.From)
+        ):
+            found |= most
+    return frozenset(found)
+
+
+def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, by_name: bool) -> _Columns:
+    """The sources under the names that the database gives. It may expand `*` in another order than sqlglot.
+
+    Raises:
+        ValueError: the database has another number of columns.
+    """
+    pairs = list(zip(result, columns, strict=True))
+    if not by_name:
+        return [(name, read) for name, (_, read) in pairs]
+    counts = Counter(name for name, _ in columns)
+    repeated = {stem(name) for name, count in counts.items() if count > 1}
+    unnamed = [read for name, read in columns if name.startswith(UNNAMED)]
+    by_own_name, found = dict(columns), _Columns()
+    for name, (there, read) in pairs:
+        if (
+            stem(name) not in repeated
+            and name.lower() in by_own_name
+            and (there == name.lower() or not unnamed)
+        ):
+            found.append((name, by_own_name[name.lower()]))
+        else:
+            alike = [each for other, each in columns if stem(other) == stem(name)] + unnamed
+            found.append((name, read.union(*alike) if alike else most))
+    return found

@@ -1,0 +1,305 @@
+"""The report on the assets under observation: how their steps would have been decided, and what to do about it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.inherited_classes import EVERY, given, plain_keys, unpacked
+from comity.node.client.audit_mode import EVERYTHING
+from comity.node.client.local_node import REALM as LOCAL_REALM
+from comity.node.client.problems import Refused
+from comity.node.coalition.unclassed_columns import classes_end, names_classed, unclassed_columns
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.facts.assets import named_here
+from comity.node.facts.audit_mode_outcomes import (
+    ALIVE,
+    GAP,
+    UNGOVERNED,
+    Seen,
+    policy_in_force,
+    seen_in,
+    state_foreseen,
+)
+from comity.node.facts.automation_credentials import usual_realm
+from comity.node.messages.catalogue import page_for
+from comity.node.messages.escaping import word
+from comity.node.messages.remedies import completed
+from comity.node.messages.sentences import with_columns
+from comity.node.store.rows import Observation
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.deciding.column_classes import keys_of
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import column_spelled, whole_pattern
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_answers import (
+        LeftOpen,
+        ObservationEntry,
+        ObservationGap,
+        ObservationReport,
+    )
+
+_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
+"""The outcomes in the order in which the report lists them: the worst first."""
+_SAME_STEP: Final = "the same step reads it"
+_PASSES: Final = frozenset({"execute", "restrict"})
+
+
+def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> ObservationReport:
+    """How the steps of assets under observation would have been decided, by asset and reason.
+
+    Args:
+        pattern: only assets that match it. Own assets need no member.
+        since: only reasons that were seen since then.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    try:
+        member, domains = core.identity.member, core.coalitions.domains()
+        wanted = whole_pattern(pattern or EVERYTHING, member=member, domains=domains, of_everybody=True)
+    except ConfigError as exc:
+        raise Refused("form_invalid", str(exc), 422) from exc
+    rows = core.store.observations()
+    newest = _newest(core, rows)
+    asked = [row for row in rows if row.asset and row.updated >= since and pattern_matches(wanted, row.asset)]
+    shown = sorted((row for row in asked if row.asset in newest), key=_order)
+    assets = {row.asset for row in shown}
+    ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, newest)}
+    known = _Known(newest, _readers(newest), policy_in_force(core))
+    return {
+        "patterns": list(core.observed().patterns),
+        "assets": len(assets),
+        "ungoverned": sorted(ungoverned),
+        "enforced": sorted({row.asset for row in asked} - assets),
+        "observations": [
+            entry
+            for row in shown
+            if row.asset not in ungoverned
+            and ((entry := _entry(core, row, known))["outcome"] != UNGOVERNED or entry["in_newest"])
+        ],
+        "gaps": [gap for row in rows if not row.asset and row.updated >= since for gap in _gaps(row)],
+        "left_open": list(_left_open(core, sorted(assets), newest)),
+    }
+
+
+def _left_open(core: CoalitionCore, assets: Iterable[str], newest: Newest) -> Iterator[LeftOpen]:
+    """The columns of these assets that no class reaches, and the assets at which classes end."""
+    governance = core.holdings.governance()
+    if governance is None:
+        return
+    classed = names_classed(rule for bundle in governance.bundles for rule in bundle.policy.assets)
+    for asset in assets:
+        seen = newest[asset][0]
+        state = None if governance.governs(asset) else state_foreseen(core, asset)
+        if state is not None and state.column_classes:
+            yield classes_end(asset, state.column_classes[0].origin or "its inputs")
+        contacts = _contacts_without_class(core, governance, asset, seen)
+        yield from unclassed_columns(classed, asset, seen.unclassed, contacts)
+
+
+def _contacts_without_class(
+    core: CoalitionCore, governance: Governance, asset: str, seen: Seen
+) -> dict[str, str]:
+    """The columns whose values look personal, and that neither have a class nor are called plain."""
+    if not seen.contacts:
+        return {}
+    decided = plain_keys(governance, asset, ("", asset)).union(*given(governance, asset).values())
+    # The state of an output lacks the declared columns that would be dropped. Those of its inputs have their names.
+    for state in filter(None, (state_foreseen(core, name) for name in (asset, *seen.inputs))):
+        decided.update(*unpacked(governance, state.column_classes).values())
+    return {
+        name: kind
+        for name, kind in seen.contacts.items()
+        if decided.isdisjoint({EVERY, *keys_of(column_spelled(name))})
+    }
+
+
+Newest: TypeAlias = Mapping[str, list[Seen]]
+"""By asset that is not enforced: the reasons of its newest run."""
+
+
+def _newest(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
+    governance, observed = core.holdings.governance(), core.observed()
+    found: dict[str, list[Seen]] = {}
+    for row in rows:
+        is_enforced = (
+            governance is not None and governance.governs(row.asset) and not observed.covers(row.asset)
+        )
+        if row.asset and not is_enforced:
+            found.setdefault(row.asset, []).append(seen_in(row))
+    return {
+        asset: [seen for seen in listed if seen.noted == max(each.noted for each in listed)]
+        for asset, listed in found.items()
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class _Known:
+    """The facts for all entries.
+
+    Attributes:
+        readers: by asset, the assets whose newest run read it.
+        policy: the policy in force.
+    """
+
+    newest: Newest
+    readers: Mapping[str, list[str]]
+    policy: str
+
+
+def _is_ungoverned(core: CoalitionCore, asset: str, newest: Newest) -> bool:
+    """Whether no policy covers an asset, nor did one cover an input of its newest run."""
+    governance = core.holdings.governance()
+    is_named = governance is not None and governance.governs(asset)
+    return not is_named and all(seen.outcome == UNGOVERNED for seen in newest[asset])
+
+
+def _readers(newest: Newest) -> dict[str, list[str]]:
+    """By asset: the assets whose newest run read it."""
+    found: defaultdict[str, set[str]] = defaultdict(set)
+    for asset, listed in newest.items():
+        for name in {name for seen in listed for name in seen.inputs if name not in seen.of_others} - {asset}:
+            found[name].add(asset)
+    return {name: sorted(assets) for name, assets in found.items()}
+
+
+def _order(row: Observation) -> tuple[str, int]:
+    return row.asset, _ORDER.index(seen_in(row).outcome) if row.asset else 0
+
+
+def _entry(core: CoalitionCore, row: Observation, known: _Known) -> ObservationEntry:
+    seen = seen_in(row)
+    in_newest = seen in known.newest[row.asset]
+    outdated = seen.policy != known.policy
+    advice, command = _advice(core, row.asset, seen, known.newest) if in_newest and not outdated else ("", "")
+    withholds = in_newest and seen.outcome == "restrict" and seen.cause.code != "kept_apart"
+    columns = str(seen.cause.parameters.get("columns", "")).replace(",", ", ")
+    if not columns and (classes := seen.cause.parameters.get("column_classes")):
+        columns = f"the columns of the class {str(classes).replace(',', ' or ')}"
+    if advice and withholds and columns and seen.own_store:
+        advice += f". If it is a table in a database, allow NULL in {columns} there first"
+    return {
+        "asset": row.asset,
+        "outcome": seen.outcome,
+        "code": seen.cause.code,
+        "rule": seen.cause.rule,
+        "message": with_columns(seen.cause) if seen.cause.code else "",
+        "runs": seen.runs,
+        "partitions": seen.partitions,
+        "first": seen.since,
+        "last": row.updated,
+        "in_newest": in_newest,
+        "outdated": outdated,
+        "readers": known.readers.get(row.asset, []) if withholds else [],
+        "advice": advice,
+        "command": command,
+    }
+
+
+def _gaps(row: Observation) -> Iterator[ObservationGap]:
+    if row.reason != ALIVE:
+        yield {"first": int(row.reason.removeprefix(GAP)), "last": row.updated}
+
+
+def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+    """The next thing to do about a reason, and the command for it if there is one."""
+    if usual_realm(core) == LOCAL_REALM:
+        # Its rules are files of the project. Without them it has everything under observation.
+        said = "write rules for the project, and run it again to see what production would withhold"
+        return said, "comity policy template comity --dagster ."
+    if seen.hint:
+        return seen.hint, ""
+    if seen.outcome in _PASSES:
+        if any(each.outcome not in _PASSES for each in newest[asset]):
+            return "solve first what stops this asset; this restriction then remains", ""
+        return _to_enforce(core, asset, seen, newest)
+    if seen.cause.code == "input_without_lineage":
+        return _to_adopt(core, str(seen.cause.parameters["asset"]), seen)
+    need = next(iter(seen.needs), None)
+    if need is not None and need.code == "approval":
+        wanted = str(need.parameters.get("class", ""))
+        if not _is_held(core, wanted):
+            command = f"comity credential issue --subject SUBJECT --kind person --class {word(wanted)} --public FILE"
+            return f"nobody can approve it yet: issue a credential with the class {wanted}", command
+        said, command = _to_enforce(core, asset, seen, newest)
+        return f"each run needs the approval of a holder of {wanted}: tell them, then {said}", command
+    term = need or seen.cause
+    page = page_for(term.code, *(("need",) if need is not None else ("node", "cause")))
+    if page is None:
+        said = f"change the rule {seen.cause.rule} of the policy, or what the step asks for"
+        return said, "comity coalition show --full"
+    commands = completed(page.commands, term.parameters, {"assets": [{"asset": asset}]})
+    return page.how, next(iter(commands), "")
+
+
+def _to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+    """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
+    first, why = _first(core, asset, seen, newest)
+    if first == asset and (lacking := _without_lineage(core, seen)):
+        return _to_adopt(core, lacking, seen)
+    if first != asset:
+        named = named_here(core, first)
+        if any(each.outcome not in _PASSES for each in newest.get(first, ())):
+            return f"solve first what this report says of {named}: {why}", ""
+        said = f"enforce {named} first: {why}"
+    elif seen.outcome == "execute":
+        said = "enforce it: no rule is in the way"
+    else:
+        said = "enforce it if that is right; if not, change " + (
+            f"the rule {seen.cause.rule}" if seen.cause.rule else "the policy"
+        )
+    return said, f"comity observe end {word(named_here(core, first))}"
+
+
+def _first(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+    """The first asset under observation on the way to this one, and why it comes first.
+
+    It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
+    an asset that the step makes from none of them, such as a seed of dbt.
+    """
+    observed, passed, why = core.observed(), {asset}, ""
+    while above := [name for name in seen.inputs if observed.covers(name) and name not in passed]:
+        asset = next((name for name in above if name not in seen.of_others), above[0])
+        why = why or (_SAME_STEP if asset in seen.of_others else "it is upstream")
+        passed.add(asset)
+        if asset not in newest:
+            break
+        seen = newest[asset][0]
+    return asset, why
+
+
+def _to_adopt(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
+    """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
+    named = named_here(core, asset)
+    if core.observed().covers(asset):
+        return f"enforce {named} first: {_SAME_STEP}", f"comity observe end {word(named)}"
+    if asset in seen.beside:
+        return (
+            f"run it together with {named}, as before: {named} gets lineage when it is materialized again",
+            "",
+        )
+    return (
+        f"materialize {named} again, or bring its existing data into lineage",
+        f"comity adopt {word(named)} --file FILE",
+    )
+
+
+def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
+    """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
+    realm = usual_realm(core)
+    lacking = (name for name in seen.inputs if not standing_heads(core, name, realm=realm))
+    return next(lacking, "")
+
+
+def _is_held(core: CoalitionCore, name: str) -> bool:
+    """Whether somebody has a credential in force with an authority class."""
+    now = core.clock.now()
+    held = (r.body for r in core.holdings.every(Credential))
+    return any(name in body.classes and body.not_before <= now < body.not_after for body in held)

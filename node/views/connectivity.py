@@ -1,0 +1,149 @@
+"""The members that cannot meet, by the addresses that a running node knows and by the connections that it has seen.
+
+A node sees only its own connections. Other members may know addresses that it does not, so their votes count more.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+from comity.node.coalition.connectivity import ADD_ADDRESS, Meeting, listed, meeting, with_address
+from comity.node.core.core import CoalitionCore
+from comity.node.core.peers import Seen
+from comity.protocol.bodies.governance import Address
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.toml_values import date_of
+
+WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
+"""The versions that know no relay. The earliest releases do not say their version."""
+CATCHING_UP_S: Final = 20
+"""A node that meets a quorum usually votes some seconds after it has connected. Until then its decline is no fault."""
+
+
+class Sight:
+    """The connections of one coalition, as this node knows them. Runs in the worker's thread.
+
+    Attributes:
+        met: the other members that were connected since this node started.
+        published: the members with an address. The loopback counts if no member has another address.
+        dialable: those of them whose address has not failed, and members that this node reaches in another way.
+        earlier: the members that run a release without relays.
+    """
+
+    def __init__(self, core: CoalitionCore, seen: Mapping[str, Seen]) -> None:
+        self._core, self._own = core, core.identity.member
+        epoch = core.holdings.epoch
+        self._members = frozenset(epoch.members if self._own in epoch.members else ())
+        known = core.coalitions.addresses.get(core.coalition, {})
+        self.addresses = {member: known.get(member, ()) for member in self._members}
+        nodes = sorted(seen.items(), key=lambda item: (item[1].connected, not item[1].relay))
+        self.met = {member_of(n): each for n, each in nodes if each.since and member_of(n) in self._members}
+        self.published = with_address(self.addresses) or {m for m, some in self.addresses.items() if some}
+        direct = {member: each.dialled for member, each in self.met.items() if not each.relay}
+        self.dialable = set(self.published) - (self.met.keys() - direct.keys())
+        if len(direct) < len(self.met) and all(direct.values()):
+            # No member has dialled this node, although one needs a relay to reach it.
+            self.dialable.discard(self._own)
+        self.dialable |= {m for m, dialled in direct.items() if dialled or self._own not in self.dialable}
+        versions = [(member_of(node), said) for node, said in core.node_versions.items()]
+        self.earlier = {m for m, _ in versions} - {m for m, said in versions if said not in WITHOUT_RELAY}
+        self._always = meeting(self._members, self.dialable, self.earlier)
+        self._connected = {member: each.since for member, each in self.met.items() if each.connected}
+        self._away = self.dialable - {self._own, *self._connected}
+
+    def relay_of(self, member: str) -> str:
+        """The member through which this node reaches another one now; empty if there is none."""
+        each = self.met.get(member)
+        return member_of(each.relay) if each is not None and each.connected and each.relay else ""
+
+    def now(self) -> tuple[Meeting, list[str]]:
+        """Who meets while the members that this node does not reach stay away, and the same in sentences."""
+        found = meeting(self._members - self._away, self.dialable, self.earlier)
+        said = [self._why_apart()] if self._always.apart else []
+        if found.apart != self._always.apart:
+            said.append(f"{found.pairs()} without {listed(self._away)}, which this node does not reach")
+        if found.depends_on not in self.published:
+            found = Meeting(found.apart)
+        elif self._connected:
+            said.append(
+                f"every decision depends on {found.depends_on}: the other members meet only through it"
+            )
+        named = {member for pair in found.apart if self._own in pair for member in pair}
+        missing = self._members - self.dialable - self._connected.keys() - named - {self._own}
+        if missing and self._own not in self.dialable and self._connected:
+            said.append(
+                f"no relay connects this node with {listed(missing)}. A node there is down, reaches no relay, or runs"
+                " a version of Comity that knows no relay"
+            )
+        blocked = (self.published & with_address(self.addresses)) - self.dialable
+        said += [
+            f"{member} has the address {', '.join(self.addresses[member])}, but a connection with it needed a relay."
+            " If that lasts, check its firewall"
+            for member in sorted(blocked)
+        ]
+        if len(self._members) > 1 and not self.met and self.published:
+            if not with_address(self.addresses):
+                said.append(
+                    f"all addresses are loopback. For members on other machines, one runs `{ADD_ADDRESS}`"
+                )
+            elif self.published == {self._own}:
+                own = ", ".join(self.addresses[self._own])
+                said.append(
+                    f"no member has dialled this node yet. If their nodes run, check that they can reach {own}"
+                )
+        return found, said
+
+    def undecidable(self) -> str:
+        """Say why too few members can vote, although their nodes may run; otherwise return nothing.
+
+        A node votes after it has read the records of a quorum, so it has to meet that many members.
+        """
+        core, count = self._core, len(self._members)
+        epoch = core.holdings.epoch
+        rule = f"A node votes only after it has met a quorum of {epoch.quorum} members, with itself"
+        missed = Counter(member for pair in self._always.apart for member in pair)
+        if lonely := [member for member in missed if count - missed[member] < epoch.quorum]:
+            moved = (each.header.at for each in core.holdings.every(Address) if each.member in lonely)
+            since = max([epoch.body.started, *moved])
+            if count - sum(not self._has_voted(member, since) for member in lonely) < epoch.quorum:
+                return f"{self._why_apart()}. {rule}"
+        asked, starting = self._still_starting()
+        connected = 1 + len(self._connected)
+        if connected - len(starting) < epoch.quorum <= connected:
+            return (
+                f"{listed(starting)} did not vote on the request of {date_of(asked)}, although connected. {rule}."
+                " Ask there which members are missing, with `comity node status`"
+            )
+        return ""
+
+    def _why_apart(self) -> str:
+        said = f"{self._always.pairs()}, because this node knows no working address of them"
+        if not self.dialable:
+            return f"{said}. One member has to stop its node, and run `{ADD_ADDRESS}`"
+        needed = (
+            self.dialable
+            if self.dialable <= self.earlier
+            else set[str]().union(*self._always.apart) & self.earlier
+        )
+        return (
+            f"{said}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
+            " give all but one member an address"
+        )
+
+    def _has_voted(self, member: str, since: int) -> bool:
+        core = self._core
+        return bool(core.store.of_kind("vote", coalition=core.coalition, member=member, since=since, limit=1))
+
+    def _still_starting(self) -> tuple[int, list[str]]:
+        """The time of the newest held request, and the members that were connected long before it and not ready."""
+        held = (each for each in self._core.requester.under_way() if each.standing == "held")
+        newest = max(held, key=lambda pursuit: pursuit.asked_at, default=None)
+        if newest is None:
+            return 0, []
+        asked = int(newest.asked_at)
+        ready = (member for member, since in self._connected.items() if since + CATCHING_UP_S < asked)
+        return asked, [
+            m for m in ready if newest.declined.get(m) == "starting" and not self._has_voted(m, asked)
+        ]

@@ -1,0 +1,489 @@
+"""How votes came about: the full working, computed again from the records that a vote rests on.
+
+The judgement is a pure function of the records that a vote names, and the store keeps them all. So the working is
+not stored. It is computed when somebody asks for it, and compared with the signed vote. These are functions of the
+core, and run in its thread.
+
+The reasons, and how long this is possible: docs/spec/rationale.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from comity.attestation.authority.credentials import Chain, links_from, read_chain, ticket_for
+from comity.attestation.authority.findings import Finding
+from comity.attestation.bundles.offline import case_of, differences
+from comity.attestation.judgement.adverse import Adverse, weigh_adverse
+from comity.attestation.judgement.approvals import approvals_for
+from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement
+from comity.attestation.judgement.claims import columns_within
+from comity.attestation.judgement.evidence import appraise
+from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import Certificates, read_input, transitions_for
+from comity.attestation.machines.records_for_ask import authorities
+from comity.attestation.machines.voter import vote_body
+from comity.node.client.plain_values import plain, plain_term
+from comity.node.client.problems import Refused, not_found
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.code import statement_row
+from comity.node.facts.intent_status import newest_decision
+from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.views.intent_evidence import lines_shown
+from comity.protocol.bodies.execution import (
+    Ask,
+    Attestation,
+    Intent,
+    ItemClass,
+    LaunchTicket,
+    Observation,
+    Vote,
+)
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.bodies.outcome import Outcome, indices_of
+from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
+
+if TYPE_CHECKING:
+    from comity.node.client.reason_answers import (
+        AppliedPolicy,
+        AppliedTransition,
+        ComputedWorking,
+        CredentialLink,
+        JudgedClass,
+        JudgedInput,
+        JudgedOutcome,
+        JudgedWeight,
+        JudgementWithoutAdverse,
+        MissingRecord,
+        ReasonedTerm,
+        UsedTicket,
+        VoteComparison,
+        VoteWorking,
+        WorkingAdverse,
+        WorkingApproval,
+        WorkingAuthority,
+        WorkingEvidence,
+        WorkingProblem,
+    )
+
+VoteRecord: TypeAlias = VerifiedRecord[Vote]
+
+MISSING_NAMED_MAX: Final = 64
+"""The number of missing records that an answer names, and that are fetched at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """The votes on one ask.
+
+    Attributes:
+        decision: the permit or refusal that they carry; None if there is none, or if somebody asked for one vote.
+        groups: the ids of votes. Votes with the same ask and the same adverse records share one working, and one group.
+        lost: the ids of votes that the decision names and this node does not hold.
+    """
+
+    intent: bytes
+    decision: bytes | None
+    groups: tuple[tuple[bytes, ...], ...]
+    lost: tuple[bytes, ...] = ()
+
+
+def round_of(core: CoalitionCore, named: bytes) -> Round:
+    """The votes of a decision, or of an intent's newest decision or ask; or one vote.
+
+    Raises:
+        Refused: `not_found`.
+    """
+    record = core.holdings.get(named)
+    decision = record
+    if is_a(record, Intent):
+        decision = newest_decision(core, record)
+    if is_decision(decision):
+        body = decision.body
+        lost = tuple(i for i in body.votes if core.holdings.get(i, Vote) is None)
+        votes = core.holdings.get_all(body.votes, Vote)
+        return Round(body.intent, decision.id, _grouped(votes), lost)
+    if is_a(record, Vote):
+        return Round(record.body.intent, None, ((record.id,),))
+    if is_a(record, Intent):
+        votes = only(Vote, core.holdings.about(named))
+        newest = max((vote.body.t for vote in votes), default=0)
+        groups = _grouped(vote for vote in votes if vote.body.t == newest)
+        if groups:
+            return Round(named, None, groups)
+    raise not_found(
+        named,
+        record.header.kind if record is not None and not is_a(record, Intent) else "",
+        "a decision, an intent or a vote",
+        f"no decision, and no vote, is held here under {named.hex()[:16]}",
+        "`comity decision list` and `comity intent list` show what is held",
+    )
+
+
+def _grouped(votes: Iterable[VoteRecord]) -> tuple[tuple[bytes, ...], ...]:
+    groups: dict[tuple[bytes, bytes, tuple[bytes, ...]], list[bytes]] = {}
+    for vote in sorted(votes, key=lambda vote: (vote.member, vote.id)):
+        groups.setdefault((vote.body.ask, vote.body.epoch, vote.body.adverse), []).append(vote.id)
+    return tuple(tuple(group) for group in groups.values())
+
+
+def missing_for(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
+    """The records to fetch before the working can be shown. Records that were erased here are not fetched again."""
+    if core.holdings.get(named) is None:
+        wanted: set[bytes] = {named}
+    else:
+        try:
+            found = round_of(core, named)
+        except Refused:
+            return ()
+        wanted = set(found.lost)
+        for group in found.groups:
+            vote = core.holdings.get(group[0], Vote)
+            wanted |= set(missing_behind(core, vote)) if vote is not None else set()
+    return tuple(sorted(i for i in wanted if not core.store.holds([i])))[:MISSING_NAMED_MAX]
+
+
+def missing_behind(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
+    """The ids of missing records that a vote rests on."""
+    ask = core.holdings.get(vote.body.ask, Ask)
+    if ask is None:
+        return (vote.body.ask,)
+    intent = core.holdings.get(vote.body.intent, Intent)
+    _, lacking = relied_on(ask.body, intent, core.holdings.get)
+    named = (vote.body.intent, *vote.body.adverse)
+    return tuple(dict.fromkeys((*(i for i in named if core.holdings.get(i) is None), *lacking)))
+
+
+# One working
+
+
+def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
+    """The working of votes that rest on the same records: judged again, and compared with each vote.
+
+    Args:
+        votes: the ids of one group of a `Round`.
+    """
+    signed = core.holdings.get_all(votes, Vote)
+    first = signed[0]
+    shown: VoteWorking = {
+        "ask": first.body.ask.hex(),
+        "t": first.body.t,
+        "computed": False,
+        "problem": None,
+        "missing": [],
+        "votes": [_voted(vote, None) for vote in signed],
+    }
+    missing = missing_behind(core, first)
+    if missing:
+        shown["missing"] = [_gone(core, i) for i in missing[:MISSING_NAMED_MAX]]
+        shown["problem"] = _problem("records_missing", f"records that it rests on: {len(missing)}")
+        return shown
+    case = case_behind(core, first)
+    if case is None:
+        shown["problem"] = _problem("governance_missing", "the epoch, or what was in force under it")
+        return shown
+    judged = judge(case)
+    if isinstance(judged, Fault):
+        shown["problem"] = _problem(judged.code, judged.detail)
+        return shown
+    shown["votes"] = [_voted(vote, differences(case, judged, vote)) for vote in signed]
+    return {**shown, "computed": True, **_working(core, case, judged)}
+
+
+def _problem(code: str, detail: str) -> WorkingProblem:
+    return {"code": code, "message": detail}
+
+
+def _gone(core: CoalitionCore, record_id: bytes) -> MissingRecord:
+    return {"record": record_id.hex(), "why": "erased" if core.store.holds([record_id]) else "not_held"}
+
+
+def _voted(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteComparison:
+    """A vote, and whether it equals the computed one to the byte; None if none could be computed."""
+    return {
+        "vote": vote.id.hex(),
+        "member": vote.member,
+        "engine": vote.body.engine.hex(),
+        "working": vote.body.working.hex(),
+        "equal": None if differs is None else not differs,
+        "differs": list(differs or ()),
+    }
+
+
+def case_behind(core: CoalitionCore, vote: VoteRecord) -> Case | None:
+    """The case that a vote judged, under the epoch of that time."""
+    epoch = core.holdings.epochs.get(vote.body.epoch)
+    governance = core.holdings.governance_at(epoch) if epoch is not None else None
+    ask = core.holdings.get(vote.body.ask, Ask)
+    if governance is None or ask is None:
+        return None
+    held, _ = relied_on(ask.body, core.holdings.get(vote.body.intent), core.holdings.get)
+    named = (vote.body.intent, ask.id, *vote.body.adverse)
+    held |= {i: record for i in named if (record := core.holdings.get(i)) is not None}
+    for record in tuple(held.values()):
+        if record.authority is not None:
+            for above in authorities(core.holdings, record.authority):
+                held.setdefault(above.id, above)
+    return case_of(vote, held, governance)
+
+
+def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWorking:
+    """Everything that a judgement rested on, and its results."""
+    adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
+    counted = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in adverse.struck}
+    # The same case without adverse records.
+    alone = judge(replace(case, candidates=())) if adverse.counts() else judged
+    # The body of the vote. It shortens the judgement if that is too long for a vote.
+    body = vote_body(case, judged)
+    without = alone.working.classes if isinstance(alone, Judgement) else judged.working.classes
+    return {
+        "epoch": case.governance.epoch.number,
+        "engine": case.governance.engine.hex(),
+        "digest": body.working.hex(),
+        "relied": len(case.relied),
+        "authority": _authority(case, counted, adverse),
+        "evidence": _evidence(case, counted),
+        "approvals": _approvals(case, counted),
+        "adverse": _adverse(case, adverse),
+        "classes": [
+            _class(core, case, counted, group, said.outcome, working, before if adverse.counts() else None)
+            for group, said, working, before in zip(
+                case.intent.body.classes, body.judgements, judged.working.classes, without, strict=True
+            )
+        ],
+    }
+
+
+# By whose authority, on which evidence, with whose approval, against whose word
+
+
+def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: Adverse) -> WorkingAuthority:
+    """The requester, its chain of credentials, and the launch ticket."""
+    governance, t = case.governance, case.ask.body.t
+    chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
+    asked = ticket_for(case.intent, chain, counted, t) if isinstance(chain, Chain) else None
+    problem = chain if isinstance(chain, Finding) else asked if isinstance(asked, Finding) else None
+    return {
+        "requester": case.intent.body.requester,
+        "credentials": [
+            _link(link, adverse.struck) for link in links_from(case.intent.body.credential, case.relied.get)
+        ],
+        "ticket": _ticket(asked) if isinstance(asked, VerifiedRecord) else None,
+        "problem": _found(problem) if problem is not None else None,
+    }
+
+
+def _link(link: VerifiedRecord[Credential], struck: Mapping[bytes, str]) -> CredentialLink:
+    body = link.body
+    return {
+        "credential": link.id.hex(),
+        "member": link.member,
+        "subject": body.subject,
+        "kind": body.subject_kind,
+        "classes": list(body.classes),
+        "assets": list(body.assets),
+        "not_before": body.not_before,
+        "not_after": body.not_after,
+        "struck": struck.get(link.id, ""),
+    }
+
+
+def _ticket(ticket: VerifiedRecord[LaunchTicket]) -> UsedTicket:
+    return {"ticket": ticket.id.hex(), "member": ticket.member, "not_after": ticket.body.not_after}
+
+
+def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence:
+    """The measurements of the process that does the work, and their appraisal."""
+    appraisal, spliced = appraise(
+        case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
+    )
+    found = only(Attestation, map(counted.get, sorted(counted)))
+    return {
+        "attestations": [
+            {"attestation": each.id.hex(), "member": each.member, "type": each.body.type}
+            | plain(each.body.context)
+            for each in found
+        ],
+        "tier": appraisal.tier,
+        "executables": appraisal.executables,
+        "freshness": appraisal.freshness,
+        "lines": lines_shown(appraisal),
+        "problem": _found(spliced) if spliced is not None else None,
+    }
+
+
+def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingApproval]:
+    """Every approval that the ask names, with its authority classes, or why it does not count."""
+    governance, t = case.governance, case.ask.body.t
+    chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
+    if isinstance(chain, Finding):
+        return []
+    given = {i: r for i, r in counted.items() if _is_approval(r)}
+    others = {i: r for i, r in counted.items() if i not in given}
+    rows: list[WorkingApproval] = []
+    for record_id in sorted(given):
+        one = {**others, record_id: given[record_id]}
+        classes, notes = approvals_for(case.intent, chain, one, governance.epoch, governance.taxonomy, t)
+        said = [str(note.cause.parameters.get("reason", "")) for note in notes]
+        rows.append(
+            {
+                "approval": record_id.hex(),
+                "member": given[record_id].member,
+                "credential": (given[record_id].authority or b"").hex(),
+                "counts": not notes,
+                "because": said[0] if said else "",
+                "classes": sorted(classes),
+            }
+        )
+    return rows
+
+
+def _is_approval(record: AnyRecord) -> bool:
+    return isinstance(record.body, Observation) and record.body.claim == "approval"
+
+
+def _adverse(case: Case, adverse: Adverse) -> WorkingAdverse:
+    """The adverse records, and the records that do not count because of them."""
+    held = {record.id: record for record in case.candidates}
+    return {
+        "records": [
+            {
+                "record": i.hex(),
+                "member": held[i].member,
+                "kind": held[i].header.kind,
+                "outcome": held[i].header.outcome or "",
+                "about": [subject.hex() for subject in held[i].header.subject],
+            }
+            for i in adverse.ids
+        ],
+        "struck": [{"record": i.hex(), "because": adverse.struck[i]} for i in sorted(adverse.struck)],
+        "more_than_named": adverse.overflows,
+    }
+
+
+def _found(finding: Finding) -> ReasonedTerm:
+    return {
+        **plain_term(cause_form(finding.cause)),
+        "mode": str(finding.mode),
+        "needs": [plain_term(need_form(need)) for need in finding.needs],
+    }
+
+
+# One class of items
+
+
+def _class(
+    core: CoalitionCore,
+    case: Case,
+    counted: Mapping[bytes, AnyRecord],
+    group: ItemClass,
+    outcome: Outcome,
+    working: ClassWorking,
+    before: ClassWorking | None,
+) -> JudgedClass:
+    """How one class was judged.
+
+    Args:
+        before: the same without adverse records, if there are any. The weight in the answer is then this one's.
+    """
+    compared: JudgementWithoutAdverse = {}
+    if before is not None:
+        compared = {"without_adverse": _outcome(before.judgement.outcome, group)}
+    return {
+        "asset": group.asset,
+        "items": len(group.items),
+        "outcome": _outcome(outcome, group),
+        "weight": _weight(before or working),
+        "weight_min": max((b.policy.weight_min for b in case.governance.bundles), default=0),
+        "input_checks": list(working.input_checks),
+        "statements": [
+            statement_row(core, r) for r in only(Observation, map(counted.get, working.statements))
+        ],
+        "policies": [_policy(core, case, counted, said, group) for said in working.bundles],
+        "inputs": [_input(case, counted, i) for i in _inputs_of(group)],
+        "transitions": _transitions(case, counted, group),
+        "live": list(working.judgement.live),
+        "state": plain(working.judgement.state),
+        **compared,
+    }
+
+
+def _weight(working: ClassWorking) -> JudgedWeight:
+    return {
+        "ppm": working.judgement.weight,
+        "terms": [{"code": code, "source": source, "ppm": ppm} for code, source, ppm in working.supports],
+    }
+
+
+def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
+    items = [i for i in sorted(indices_of(outcome.extent.items)) if i < len(group.items)]
+    return {
+        "mode": str(outcome.mode),
+        "items": len(items),
+        "columns": columns_within(outcome.extent, group.columns),
+        "causes": [plain_term(cause_form(cause)) for cause in outcome.causes],
+        "needs": [plain_term(need_form(need)) for need in outcome.needs],
+        "obligations": [plain_term(obligation_form(each)) for each in outcome.obligations],
+    }
+
+
+def _policy(
+    core: CoalitionCore,
+    case: Case,
+    counted: Mapping[bytes, AnyRecord],
+    working: BundleWorking,
+    group: ItemClass,
+) -> AppliedPolicy:
+    """The outcome of one policy, with the rules that applied."""
+    owners = (r for r in counted.values() if r.header.kind == "owner_policy")
+    owner = next((r for r in owners if r.header.body.digest == working.bundle), None)
+    of_epoch = any(bundle.digest == working.bundle for bundle in case.governance.bundles)
+    record = core.holdings.with_body("policy", working.bundle) if of_epoch else owner
+    return {
+        **_outcome(working.outcome, group),
+        "digest": working.bundle.hex(),
+        "name": record.header.name if record is not None else "",
+        "of": "epoch" if of_epoch else record.member if record is not None else "",
+        "rules": sorted({cause.rule for cause in working.outcome.causes if cause.rule}),
+    }
+
+
+def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClass) -> list[AppliedTransition]:
+    """Statements by which owners release the output, or allow a lower trust tier for it."""
+    intent, t = case.intent, case.ask.body.t
+    found = transitions_for(group.asset, intent.body.purpose, counted, case.governance.epoch, t)
+    return [
+        {
+            "transition": each.id.hex(),
+            "member": each.member,
+            "type": each.body.type,
+            "tier_to": each.body.tier_to,
+            "not_after": each.body.not_after,
+        }
+        for each in found
+    ]
+
+
+def _inputs_of(group: ItemClass) -> list[bytes]:
+    return sorted(group.all_inputs())
+
+
+def _input(case: Case, counted: Mapping[bytes, AnyRecord], actuation_id: bytes) -> JudgedInput:
+    """One input with its governance state, or why its lineage is not sound."""
+    found = read_input(actuation_id, Certificates(counted), case.governance.epochs, case.governance.edition)
+    if isinstance(found, Finding):
+        return {"actuation": actuation_id.hex(), "problem": _found(found)}
+    made = found.actuation
+    return {
+        "actuation": actuation_id.hex(),
+        "asset": made.body.asset,
+        "partition": made.body.partition,
+        "generation": made.body.generation,
+        "member": made.member,
+        "permit": made.body.permit.hex(),
+        "state": plain(found.state),
+        "problem": None,
+    }

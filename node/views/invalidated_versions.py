@@ -1,0 +1,250 @@
+"""Versions that were found wrong, for people: what happened, who reported it, what is used instead, and what to do.
+
+These are functions of the core. `comity.node.core.invalidation` has what the node does by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+
+from comity.attestation.authority.findings import short
+from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
+from comity.attestation.machines.invalidation import against, out_of_date, taken_back
+from comity.node.clearance.clearing import why_not_read
+from comity.node.client.forms import TermForm
+from comity.node.client.plain_values import plain_term
+from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import OUT
+from comity.node.core.crossings import crossed_into
+from comity.node.core.heads import standing_heads
+from comity.node.facts.fair_shares import newest_of_each
+from comity.node.messages.pooled import asking_again
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
+from comity.node.views.version_reports import said_of
+from comity.protocol.bodies.execution import Actuation, Intent, Observation, Verification
+from comity.protocol.deciding.ways import APART
+from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import (
+        StandingVersion,
+        VersionReport,
+        WrongState,
+        WrongVersionDetails,
+    )
+
+Made: TypeAlias = VerifiedRecord[Actuation]
+
+STATES: Final[tuple[WrongState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
+"""The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
+LOOKED_AT_MAX: Final = 200
+"""The number of newest reports of each kind to look at. Each takes some milliseconds of the worker's thread."""
+
+
+@dataclass(frozen=True, slots=True)
+class WrongVersion:
+    """An own version that was found wrong.
+
+    Attributes:
+        newest: whether there is no newer version of the same partition. False for the versions of a question,
+            which nobody has to replace.
+    """
+
+    actuation: bytes
+    state: WrongState
+    newest: bool
+
+
+def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
+    """The own versions that were taken back, then those that are marked or out of date, the newest first."""
+    held, member = core.holdings, core.identity.member
+    back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
+    found: dict[bytes, WrongVersion] = {}
+    for record in newest_of_each(back, LOOKED_AT_MAX):
+        state: WrongState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
+        for version in record.header.subject:
+            found[version] = WrongVersion(version, state, _is_newest(core, record, version))
+    marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
+    old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
+    for mark in (*_looked_at(core, marks), *_looked_at(core, old)):
+        for version in mark.header.subject:
+            made = core.holdings.get(version, Actuation) if version not in found else None
+            if made is None or made.member != member:
+                continue
+            if is_answer(made.body.asset):
+                continue
+            # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
+            weighed = against(core.holdings, made, core.clock.now())
+            if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
+                state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
+                found[version] = WrongVersion(version, state, _is_newest(core, made, version))
+    return list(found.values())
+
+
+def _looked_at(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
+    """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
+    if len(reports) > LOOKED_AT_MAX:
+        assets = heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
+        answers = {head.actuation for heads in assets for head in heads}
+        reports = [report for report in reports if not answers.issuperset(report.header.subject)]
+    return newest_of_each(reports, LOOKED_AT_MAX)
+
+
+def _is_newest(core: CoalitionCore, record: VerifiedRecord[Actuation], version: bytes) -> bool:
+    """Whether a version is the newest of its partition. `record` is a record with the body of the version.
+
+    For results that are kept apart this also looks at production, because such work reads production's newer
+    versions.
+    """
+    body, realm = record.body, record.header.realm
+    if is_for_questions(body.asset):
+        return False
+    names = {filed_as(body.asset, realm), *({body.asset} if realm in APART else ())}
+    heads = [h for name in names for h in core.store.heads(name, body.partition, coalition=core.coalition)]
+    newest = max(heads, key=lambda head: head.generation, default=None)
+    return newest is not None and newest.actuation == version
+
+
+def wrong_version(core: CoalitionCore, made: AnyRecord) -> WrongVersionDetails | None:
+    """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
+    if not is_a(made, Actuation) or made.header.outcome != "promoted":
+        # A staged result that was discarded is not a version. Its failed verification says why.
+        return None
+    if not core.holdings.adverse_about({made.id}):
+        return None
+    said = [r for r in said_of(core, made.id)["said"] if r["counts"] and r["kind"] != "actuation"]
+    states = taken_back(core.holdings, made)
+    failed = [row for row in said if row["claim"] != ANCESTOR_FAILED]
+    if not states and not said:
+        return None
+    is_old = out_of_date(core.holdings, made.id, core.clock.now())
+    state = cast("WrongState", min(states)) if states else "barred" if _is_barred(core, made.id) else "marked"
+    told = failed or [row for row in said if row["cause"]] or said
+    back = [r.header.at for r in core.holdings.adverse_about({made.id}) if r.header.kind == "actuation"]
+    stands = _in_its_place(core, made)
+    return {
+        "actuation": made.id.hex(),
+        "asset": made.body.asset,
+        "partition": made.body.partition,
+        "generation": made.body.generation,
+        "member": made.member,
+        "state": state,
+        "at": max([*(row["at"] for row in told), *back]),
+        "causes": [plain_term(_cause(core, made, row)) for row in told],
+        "stands": stands,
+        "message": _message(made, state, stands),
+        "deed": _deed(core, made, state, stands, is_old=is_old),
+        "commands": [
+            f"comity verification list {made.id.hex()[:16]}",
+            f"comity lineage show {made.id.hex()[:16]}",
+        ],
+    }
+
+
+def _in_its_place(core: CoalitionCore, made: Made) -> StandingVersion | None:
+    """The version that is used instead; None if there is none."""
+    body = made.body
+    for head in standing_heads(core, body.asset, body.partition, made.header.realm):
+        if head.actuation != made.id and not _is_barred(core, head.actuation):
+            return {"actuation": head.actuation.hex(), "generation": head.generation}
+    return None
+
+
+def _is_barred(core: CoalitionCore, version: bytes) -> bool:
+    """Whether the version itself was found wrong, so that it cannot replace another."""
+    if not core.holdings.adverse_about({version}):
+        return False
+    versions = core.holdings.get_all([version], Actuation)
+    return any(cause.code != OUT for made in versions for cause in why_not_read(core, made))
+
+
+def _cause(core: CoalitionCore, made: Made, row: VersionReport) -> TermForm:
+    """One report as a sentence."""
+    record = core.holdings.get(bytes.fromhex(row["record"]))
+    parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
+    member = row["member"]
+    if record is not None and says_out_of_date(record.body):
+        named = str(parameters.get("input", ""))
+        why = f"it was made from {_input_named(core, made, named)}" if named else "a list has changed since"
+        return TermForm(
+            OUT_OF_DATE, {"member": member}, message=f"{member} reports that it is out of date: {why}"
+        )
+    if row["claim"] == ANCESTOR_FAILED:
+        source = _input_named(core, made, str(parameters.get("input", "")))
+        return TermForm(
+            "input_marked",
+            {"member": member, "input": source},
+            message=f"{member} reports that its input was invalidated or tainted later: {source}",
+        )
+    code = f"{row['kind']}_{row['outcome']}"
+    if row["kind"] == "verification":
+        checks = ", ".join(check["code"] for check in row["checks"])
+        looked = f" ({checks})" if checks else ""
+        return TermForm(
+            code,
+            {"member": member, "checks": checks},
+            message=f"{member} found that it does not verify{looked}",
+        )
+    if row["outcome"] != "failed":
+        return TermForm(code, {"member": member}, message=f"{member} has said of it: {row['outcome']}")
+    check = str(parameters.get("check", row["claim"]))
+    return TermForm(
+        code,
+        {"member": member, "check": check},
+        message=f"{member} found that the check {check} fails",
+    )
+
+
+def _input_named(core: CoalitionCore, made: Made, beginning: str) -> str:
+    """An input in words. A mark names it by the beginning of its id."""
+    named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
+    source = core.holdings.get(named, Actuation)
+    if source is None:
+        inside = next(
+            (slot[1] for origin, slot in crossed_into(core, made) if short(origin) == beginning), ""
+        )
+        intent = core.holdings.get(made.body.intent, Intent)
+        crossings = (each for group in intent.body.classes for each in group.crossings) if intent else ()
+        crossing = next((each for each in crossings if short(each.origin) == beginning), None)
+        if inside or crossing is None:
+            return inside or beginning or "something"
+        return (
+            f"data that {made.member} has carried" if crossing.vouched else f"internal data of {made.member}"
+        )
+    body = source.body
+    return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
+
+
+def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> str:
+    instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
+    match state:
+        case "rolled_back":
+            return f"{made.member} rolled it back{instead}"
+        case "quarantined":
+            return f"{made.member} has quarantined it, and nobody may use it{instead}"
+        case "barred":
+            return f"nobody may use it{instead}"
+        case "marked":
+            return f"it may be used if the rules allow tainted data{instead}"
+
+
+def _deed(
+    core: CoalitionCore, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool
+) -> str:
+    if stands is not None and stands["generation"] > made.body.generation:
+        return "A newer version replaces it. Nothing is left to do."
+    if is_for_questions(made.body.asset):
+        return f"{asking_again(made.body.asset)}."
+    if made.member != core.identity.member:
+        return f"Wait until {made.member} has materialized it again. Then run the steps that read it here."
+    if is_old:
+        return "Materialize it again, after those of its inputs that are out of date."
+    if state == "marked":
+        return "Wait until the input has been materialized again. Then run the step again."
+    if state == "barred":
+        return "Correct the error and run the step again. Or ask for the report to be withdrawn."
+    return "Correct the error and run the step again. That writes the next version."

@@ -1,0 +1,287 @@
+"""Selects the entries of a list: the newest ones, or those that a reader has chosen, page by page.
+
+If nothing is chosen and there are very many entries, each member gets an equal share. So no member can hide the records
+of another. The time of a record is what its author says, and may lie years ahead.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice, product
+from typing import Final, TypeAlias, TypeVar
+
+from comity.attestation.policy.releases import class_within
+from comity.node.client.problems import Refused
+from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.fair_shares import age_of, fair_share, newest_of_each
+from comity.node.store.rows import QUERY_ROWS_MAX
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import INT_MAX
+from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import DIGEST_BYTES, pattern_matches, pattern_within
+from comity.protocol.writing.spelling import whole_pattern
+
+LISTED_MAX: Final = 200
+"""The number of rows in a list: as many as a person looks through, and a few hundred kilobytes at most."""
+LOOKED_AT_MAX: Final = 2_000
+"""The number of records that one request looks through for wanted entries: a tenth of a second of the worker."""
+PLACE_DIGITS: Final = 16
+"""Digits of an id that tell entries of one second apart."""
+
+T = TypeVar("T")
+Place: TypeAlias = tuple[int, str]
+"""The place of an entry in a list: its time, and the beginning of an id in hex. The newest is the first."""
+_LATEST: Final[Place] = (INT_MAX, "ff" * DIGEST_BYTES)
+"""No entry has a later place."""
+
+
+def newest_stored(core: CoalitionCore, kinds: Sequence[str], most: int) -> list[SignedRecord]:
+    """The newest stored records of some kinds, at most `most` of them."""
+
+    def of(member: str | None, count: int) -> list[SignedRecord]:
+        coalition = core.coalition
+        each = (core.store.of_kind(k, coalition=coalition, member=member, limit=count) for k in kinds)
+        # Without a gap: of one kind there may be older records among them than of another.
+        return list(islice(heapq.merge(*each, key=age_of, reverse=True), count))
+
+    found = of(None, most)
+    if len(found) >= most:
+        own, members = core.identity.member, core.holdings.epoch.members
+        share = max(1, most // max(1, len(members) - 1))
+        found += [r for member in members for r in of(member, most if member == own else share)]
+    return newest_of_each({record.id: record for record in found}.values(), most)
+
+
+# Pages
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The place where a page begins, and the places of members whose entries begin further back.
+
+    The first page shows more of the past of one member than of another. `members` says how much, so that the next pages
+    have each of the other entries once.
+    """
+
+    place: Place
+    members: Mapping[str, Place] = field(default_factory=dict[str, Place])
+
+    @classmethod
+    def read(cls, text: str) -> Start:
+        """Raises: ValueError: the text is not what `__str__` writes."""
+        place, *others = text.split(",")
+        return cls(
+            _read_place(place), {m: _read_place(at) for m, _, at in (each.partition(":") for each in others)}
+        )
+
+    def __str__(self) -> str:
+        return ",".join([_word(self.place), *(f"{m}:{_word(at)}" for m, at in sorted(self.members.items()))])
+
+    def has(self, member: str, place: Place) -> bool:
+        """Whether an entry is on this page or on a later one."""
+        return place < min(self.place, self.members.get(member, self.place))
+
+    def after(self, place: Place) -> Start:
+        """The start of the page that follows an entry."""
+        return Start(place, {member: at for member, at in self.members.items() if at < place})
+
+
+def _after_shares(shown: Iterable[tuple[str, Place]]) -> Start:
+    """The start of the second page. `shown` has the entries of the first page, the newest first."""
+    last = dict(shown)
+    return Start(max(last.values()), last).after(max(last.values()))
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """Compares entries with a selection, each by the facts that are known of it.
+
+    Attributes:
+        pattern: the pattern of whole asset ids; empty for every asset.
+        start: where the page begins; None for the newest entry.
+    """
+
+    wanted: Selection
+    pattern: str = ""
+    start: Start | None = None
+
+    @property
+    def limit(self) -> int:
+        """The most entries of the page."""
+        return self.wanted.limit or LISTED_MAX
+
+    @classmethod
+    def of(cls, core: CoalitionCore, wanted: Selection, outcomes: Sequence[str] = ()) -> Filter:
+        """Read a selection.
+
+        Args:
+            outcomes: the outcomes and states that entries of the list can have.
+
+        Raises:
+            Refused: `form_invalid`.
+        """
+        if wanted.outcome and wanted.outcome not in outcomes:
+            said = f"no entry of this list can have the outcome or state {wanted.outcome!r:.80}"
+            raise Refused("form_invalid", said, 422, f"choose one of these: {', '.join(outcomes)}")
+        try:
+            member, domains = core.identity.member, core.coalitions.domains()
+            pattern = wanted.asset and whole_pattern(
+                wanted.asset, member=member, domains=domains, of_everybody=True
+            )
+            start = Start.read(wanted.before) if wanted.before else None
+        except (ConfigError, ValueError) as exc:
+            raise Refused("form_invalid", f"the list cannot be chosen so: {exc}", 422) from exc
+        return cls(wanted, pattern, start)
+
+    def of_assets(self, assets: Iterable[str]) -> bool:
+        return not self.pattern or any(pattern_matches(self.pattern, each) for each in assets)
+
+    def of_patterns(self, patterns: Iterable[str]) -> bool:
+        """Whether a pattern in an entry matches some of the wanted assets."""
+        return not self.pattern or any(
+            pattern_within(self.pattern, each) or pattern_within(each, self.pattern) for each in patterns
+        )
+
+    def of_classes(self, classes: Iterable[str]) -> bool:
+        wanted = self.wanted.data_class
+        return not wanted or any(class_within(each, wanted) for each in classes)
+
+    def of_outcome(self, *outcomes: str) -> bool:
+        return self.wanted.outcome in ("", *outcomes)
+
+    def of_people(self, people: Iterable[str]) -> bool:
+        wanted = self.wanted.person
+        return not wanted or any(each == wanted or each.endswith(f"/{wanted}") for each in people)
+
+    def of_member(self, member: str) -> bool:
+        return self.wanted.member in ("", member)
+
+
+def page_of_records(
+    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, row: Callable[[SignedRecord], object]
+) -> Listed:
+    """One page of stored records, the newest first.
+
+    Without a selection the page has fair shares, like `newest_stored`. The next pages have every other record once.
+
+    Args:
+        row: returns the entry for a record; None if it is not wanted.
+    """
+    wanted = chosen.wanted
+    if wanted == Selection():
+        shown = newest_stored(core, kinds, LISTED_MAX)
+        more = any(islice(_stored(core, kinds, "", _LATEST), LISTED_MAX, None))
+        rows = [found for each in shown if (found := row(each)) is not None]
+        if not more:
+            return Listed(rows)
+        following = _after_shares((each.header.member, _place(each)) for each in shown)
+        return Listed(rows, str(following), _counted(core, kinds, 0, _LATEST, len(shown)))
+    rows, start = list[object](), chosen.start or Start(_LATEST)
+    following = start
+    for looked_at, record in enumerate(_candidates(core, kinds, chosen, start.place)):
+        if record.header.at < wanted.since:
+            break
+        is_new = start.has(record.header.member, _place(record))
+        found = row(record) if is_new and looked_at < LOOKED_AT_MAX else None
+        if looked_at == LOOKED_AT_MAX or (found is not None and len(rows) == chosen.limit):
+            is_counted = not following.members and replace(wanted, since=0, before="", limit=0) == Selection()
+            left_out = _counted(core, kinds, wanted.since, following.place) if is_counted else 0
+            return Listed(rows, str(following), left_out)
+        if found is not None:
+            rows.append(found)
+        following = start.after(_place(record))
+    return Listed(rows)
+
+
+def _counted(core: CoalitionCore, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
+    """How many stored records are left out from a place on, without those that are `shown`."""
+    before, most = (start[0], bytes.fromhex(start[1])), LEFT_OUT_MAX + 1
+    found = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
+    return min(most, found - shown)
+
+
+def page_of_rows(
+    rows: Iterable[T], place: Callable[[T], Place], member_of: Callable[[T], str], chosen: Filter
+) -> Listed:
+    """One page of entries that are all in memory, the newest first. Otherwise like `page_of_records`."""
+    start = chosen.start or Start(_LATEST)
+    wanted = [e for e in rows if place(e)[0] >= chosen.wanted.since and start.has(member_of(e), place(e))]
+    newest = sorted(wanted, key=place, reverse=True)
+    if len(newest) <= chosen.limit:
+        return Listed(newest)
+    if chosen.wanted == Selection():
+        shown = sorted(fair_share(newest, member_of, LISTED_MAX), key=place, reverse=True)
+        following = _after_shares((member_of(each), place(each)) for each in shown)
+    else:
+        shown = newest[: chosen.limit]
+        following = start.after(place(shown[-1]))
+    return Listed(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
+
+
+def _candidates(
+    core: CoalitionCore, kinds: Sequence[str], chosen: Filter, start: Place
+) -> Iterator[SignedRecord]:
+    """The intents, or the decisions, that may be wanted, from a place on and the newest first.
+
+    The store finds the intents for one asset. Decisions are found through them, unless they are too many to read.
+    """
+    store, member = core.store, chosen.wanted.member
+    if not chosen.pattern or "*" in chosen.pattern:
+        return _stored(core, kinds, member, start)
+    asking = partial(store.asking, core.coalition, asset=chosen.pattern)
+
+    def page(before: tuple[int, bytes], limit: int) -> list[SignedRecord]:
+        return store.get(asking(member=member or None, before=before, limit=limit))
+
+    if "intent" in kinds:
+        return _paged(page, start)
+    intents = asking()
+    if len(intents) == QUERY_ROWS_MAX:
+        return _stored(core, kinds, member, start)
+    decisions = {
+        record.id: record
+        for intent, kind in product(intents, kinds)
+        for record in store.about(intent, kind, member=member or None)
+        if _place(record) < start
+    }
+    return iter(sorted(decisions.values(), key=age_of, reverse=True))
+
+
+def _stored(core: CoalitionCore, kinds: Sequence[str], member: str, start: Place) -> Iterator[SignedRecord]:
+    """The stored records of some kinds from a place on, the newest first."""
+    of_kind = partial(core.store.of_kind, coalition=core.coalition, member=member or None)
+    return heapq.merge(*(_paged(partial(of_kind, kind), start) for kind in kinds), key=age_of, reverse=True)
+
+
+def _paged(query: Callable[..., list[SignedRecord]], start: Place) -> Iterator[SignedRecord]:
+    """All answers from a place on to a query of the store that takes `before` and `limit`."""
+    before = (start[0], bytes.fromhex(start[1]))
+    while True:
+        page = query(before=before, limit=LISTED_MAX + 1)
+        yield from page
+        if len(page) <= LISTED_MAX:
+            return
+        before = age_of(page[-1])
+
+
+def _place(record: SignedRecord) -> Place:
+    return place_of(record.header.at, record.id.hex())
+
+
+def place_of(at: int, record: str) -> Place:
+    """The place of an entry in its list, by its time and the id of its record in hex."""
+    return at, record[:PLACE_DIGITS]
+
+
+def _word(place: Place) -> str:
+    """A place as `Selection.before` names it."""
+    return f"{place[0]}-{place[1]}"
+
+
+def _read_place(text: str) -> Place:
+    at, _, digits = text.partition("-")
+    return min(int(at), INT_MAX), bytes.fromhex(digits).hex()

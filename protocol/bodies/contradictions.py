@@ -1,0 +1,96 @@
+"""Contradictions: records that an author may sign only once, and the proof that it signed two of them.
+
+The proof holds both records, whole. Its reader verifies both, and so need not trust the member that presents the
+proof.
+
+Spec: docs/spec/accountability.md section 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final, TypeAlias
+
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.execution import Actuation, Ask, Vote
+from comity.protocol.limits import BODY_BYTES_MAX, SALT_BYTES
+from comity.protocol.writing.encoding import encode
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.verified import AnyRecord
+
+Slot: TypeAlias = tuple[str, str, str, int]
+"""Writer, asset, partition and generation."""
+Round: TypeAlias = tuple[str, str, bytes, bytes, int, bytes]
+"""Kind, member, key, intent, t, and for a vote its scope."""
+
+RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actuation"}
+"""The rules that two records can break together, each with the kind of both records."""
+
+
+def slot_of(record: AnyRecord) -> Slot | None:
+    """The slot of a promoted actuation; None for any other record.
+
+    A slot may have only one promoted actuation. Voters and the verifiers of bundles both apply this rule.
+    """
+    body = record.body
+    if not isinstance(body, Actuation) or record.header.outcome != "promoted":
+        return None
+    return (record.member, body.asset, body.partition, body.generation)
+
+
+def round_of(record: AnyRecord) -> Round | None:
+    """The round of an ask or a vote; None for any other record.
+
+    A key may sign one ask for an intent and a t, and one vote on them in each scope.
+    """
+    match record.body:
+        case Vote() as vote:
+            return ("vote", record.member, record.header.key, vote.intent, vote.t, vote.scope)
+        case Ask() as ask:
+            return ("ask", record.member, record.header.key, ask.intent, ask.t, b"")
+        case _:
+            return None
+
+
+def said_once(record: AnyRecord) -> Hashable | None:
+    """The round or slot for which the author may sign only this record; None if the record has neither."""
+    return round_of(record) or slot_of(record)
+
+
+def contradict(one: AnyRecord, other: AnyRecord) -> bool:
+    """Whether two verified records cannot both be honest."""
+    said = said_once(one)
+    return said is not None and said == said_once(other) and one.id != other.id
+
+
+def rule_of(record: AnyRecord) -> str:
+    """The rule that two records of this record's kind can break; empty if the kind has no such rule."""
+    return next((rule for rule, kind in RULES.items() if kind == record.header.kind), "")
+
+
+def proof_of(one: AnyRecord, other: AnyRecord) -> Misbehaviour | None:
+    """The body of the proof that two records contradict each other.
+
+    Returns None if they do not contradict each other, or if both do not fit into one body.
+    """
+    if not contradict(one, other):
+        return None
+    records = tuple(r.record.encoded() for r in sorted((one, other), key=lambda r: r.id))
+    body = Misbehaviour(salt=bytes(SALT_BYTES), rule=rule_of(one), records=records)
+    return body if len(encode(body)) <= BODY_BYTES_MAX else None
+
+
+def contradicting(body: Misbehaviour) -> tuple[SignedRecord, ...]:
+    """The two records of a proof, not verified. Empty if this version does not know the proof's rule.
+
+    Raises:
+        DecodeError: one of the two is not a record.
+    """
+    if body.rule not in RULES:
+        return ()
+    return tuple(decode_record(data) for data in body.records)
+
+
+def accused_by(body: Misbehaviour) -> frozenset[str]:
+    """The member that a verified proof accuses. Empty if this version does not know the proof's rule."""
+    return frozenset(record.header.member for record in contradicting(body))

@@ -1,0 +1,31 @@
+"""The records in which a node states a change of control. Each is an `observation` that only its own log holds.
+
+The subject of such a record stands for its claim. So its header alone shows a reader that the record matters.
+
+Spec: docs/spec/logs.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, Literal, TypeAlias, get_args
+
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.writing.identifiers import Timestamp, has_form, sha256
+
+Control: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
+"""The claims of these records."""
+
+
+def control_subject(claim: Control) -> bytes:
+    return sha256(f"comity control {claim}".encode())
+
+
+CONTROLS: Final[dict[bytes, Control]] = {control_subject(claim): claim for claim in get_args(Control)}
+"""The claims, by their subjects."""
+
+
+def number_in(parameters: Mapping[str, Parameter], name: str) -> int:
+    """A count or a time among the parameters of a record; 0 if it has none."""
+    value = parameters.get(name)
+    return value if isinstance(value, int) and has_form(value, Timestamp) else 0

@@ -1,0 +1,183 @@
+"""The replacements that lie behind a table, and what follows from them. The node finds them, and the bridge heeds them.
+
+`node/intents/work/masking_lineage.py` reads them from records.
+
+Spec: docs/spec/execution.md section 12.2.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import combinations, permutations
+from typing import Final
+
+from comity.protocol.deciding.value_obligations import PSEUDONYM, SHARED
+
+KEYS_DIFFER: Final = "pseudonyms_differ"
+OLDER_ROWS: Final = "; older-rows=possible"
+"""Ends the media type of a version that may have rows of earlier runs. They have not met the lists of its inputs."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Replaced:
+    """A column whose values were replaced in a table, or in one that the table is made from."""
+
+    code: str
+    asset: str
+    """The asset in which the real values were replaced. `writer`, `purpose` and `realm` are those of its version."""
+    column: str
+    """The name in lower case. It is empty if the table has no such column, so that the values may be in any or none."""
+    writer: str = ""
+    purpose: str = ""
+    realm: str = ""
+    kind: str = ""
+    """The key of a pseudonym: `own` or `shared`."""
+    keys: tuple[str, ...] = ()
+    """The id of its key. A record with two keys does not say which is which, and then both are here."""
+    over: tuple[str, ...] = ()
+    """The ids of the keys before, if these are pseudonyms of pseudonyms."""
+    lists: tuple[str, ...] = ()
+    """The lists that were applied to the real values, as `list_term` names them."""
+    via: str = ""
+    """The input of the step that has the column."""
+    stays: bool = False
+    """Whether the step's own obligation of this kind is met by these pseudonyms."""
+    cure: str = ""
+    """How the table gets the pseudonyms that the step would make. It is empty if the table has them."""
+    is_own: bool = False
+    is_stale: bool = False
+    """Whether only the key has changed: writer, purpose and realm are those of the step."""
+
+    def joins(self, other: Replaced) -> bool:
+        """Whether equal values have got equal pseudonyms in both."""
+        mine, others = set(self.keys), set(other.keys)
+        if (self.kind, self.over) != (other.kind, other.over):
+            return False
+        if self.kind == SHARED and self.writer != other.writer:
+            return not mine.isdisjoint(others)
+        return mine <= others or others <= mine
+
+    def remade(self) -> str:
+        """The assets to make again."""
+        return self.asset if self.via in ("", self.asset) else f"{self.asset} and then {self.via}"
+
+
+@dataclass(frozen=True, slots=True)
+class Earlier:
+    """The replacements in the inputs of one output. `lists` of each has only those that the step reads, too."""
+
+    replaced: list[Replaced] = field(default_factory=list[Replaced])
+    met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `list_term` or
+    a code, with its columns in lower case or `class=NAME`."""
+    by_agent: str = ""
+    """For an extract: an asset whose values an agent has chosen, and that its table is or is made from."""
+
+
+def list_term(code: str, name: object) -> str:
+    return f"{code} {name}"
+
+
+def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
+    """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
+    return [replace(each, lists=()) for each in replacements]
+
+
+def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
+    """The lists that hold for all that is made from some extracts.
+
+    Args:
+        tables: the columns of each extract in lower case, and its lists, each with its column.
+    """
+    return {
+        term
+        for _, applied in tables
+        for term, column in applied
+        if all(column not in columns or (term, column) in others for columns, others in tables)
+    }
+
+
+def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
+    """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
+    inputs = defaultdict[str, list[Replaced]](list)
+    for replacement in replacements:
+        if replacement.code == PSEUDONYM:
+            inputs[replacement.via].append(replacement)
+    name = column.casefold()
+    return [one for some in inputs.values() for one in [e for e in some if e.column == name] or some]
+
+
+def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
+    """The replacements in a table after one more."""
+    before = {each for each in replacements if each.code == PSEUDONYM and each.column == new.column}
+    if new.code != PSEUDONYM:
+        return {*replacements, new} - before
+    same = (replace(each, over=()).joins(new) for each in pseudonyms_in(replacements, new.column))
+    if not before:
+        return {*replacements, new}
+    if all(same):
+        # Pseudonyms of this key stay as they are.
+        return {*replacements, *(replace(new, over=each.over) for each in before)}
+    again = (
+        replace(
+            each, kind=new.kind, keys=new.keys, over=tuple(sorted({*each.keys, *each.over})), stays=new.stays
+        )
+        for each in before
+    )
+    return {*(set(replacements) - before), *again}
+
+
+def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
+    """Pairs of pseudonyms that do not join, and whether they were meant to."""
+    inputs = defaultdict[str, list[Replaced]](list)
+    for replacement in sorted({replace(each, lists=()) for each in replacements if each.code == PSEUDONYM}):
+        inputs[replacement.via].append(replacement)
+    for some in inputs.values():
+        # The partitions of one table.
+        pairs = (pair for pair in combinations(some, 2) if pair[0].column == pair[1].column)
+        yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.joins(b) and a.column)
+    for some, others in permutations(inputs.values(), 2):
+        for one in some:
+            alike = [each for each in others if one.column and each.column == one.column] or [
+                each for each in others if each.kind == one.kind
+            ]
+            if not any(map(one.joins, alike or others)):
+                yield from ((one, each, bool(alike) and _are_one(one, each)) for each in alike or others)
+
+
+def _are_one(one: Replaced, other: Replaced) -> bool:
+    """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
+    is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
+    return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
+
+
+def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) -> tuple[str, str]:
+    """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
+
+    Args:
+        is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
+    """
+    warning = ""
+    for one, other, is_meant in _unjoined(replacements):
+        names = " and ".join(dict.fromkeys((one.via, other.via)))
+        if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
+            where = names if one.via != other.via else f"the rows of {names}"
+            return f"{where} have pseudonyms of different keys, which never join: {cure(one, other)}", ""
+        warning = warning or (
+            f"{names} may have pseudonyms of different keys, which never join. To join them, {cure(one, other)}"
+        )
+    return "", warning
+
+
+def cure(one: Replaced, other: Replaced) -> str:
+    """Say how two columns get pseudonyms of one key."""
+    if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
+        own = " and ".join(each.remade() for each in (one, other) if each.kind != SHARED)
+        return f"use `key=shared` in the rules, and materialize {own} again"
+    cures = dict.fromkeys(each.cure for each in (one, other) if each.cure)
+    return (
+        "; ".join(cures)
+        or f"use the same `key=` in both rules, and materialize {one.remade()} or {other.remade()} again"
+    )

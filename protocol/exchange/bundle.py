@@ -1,0 +1,160 @@
+"""A bundle: records in one encoding, which a stranger can verify offline.
+
+A bundle names its targets. It is complete if it holds everything that the targets depend on, and it claims nothing
+about any other event. Records are in the order of their ids, epochs in the order of the chain. Every byte of a bundle
+is authenticated.
+
+Spec: docs/spec/bundle.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import msgspec
+
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import contradicting
+from comity.protocol.bodies.execution import Ask, Intent
+from comity.protocol.bodies.governance import Epoch
+from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import (
+    BUNDLE_BYTES_MAX,
+    BUNDLE_RECORDS_MAX,
+    BUNDLE_TARGETS_MAX,
+    EPOCHS_MAX,
+    RECORD_BYTES_MAX,
+)
+from comity.protocol.writing.body_decoding import DecodedRecord, R
+from comity.protocol.writing.encoding import Form, decode, encode
+from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.writing.identifiers import Digest
+
+_RecordBytes = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
+
+
+class BundleForm(Form, frozen=True, forbid_unknown_fields=True):
+    """The bundle as it is written. An unknown field would be a byte that nothing authenticates."""
+
+    v: Literal[1]
+    coalition: Digest
+    targets: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=BUNDLE_TARGETS_MAX)]
+    epochs: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(min_length=1, max_length=EPOCHS_MAX)]
+    records: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(max_length=BUNDLE_RECORDS_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """A well-formed bundle whose records are not verified yet."""
+
+    coalition: bytes
+    targets: tuple[bytes, ...]
+    epochs: tuple[SignedRecord, ...]
+    records: tuple[SignedRecord, ...]
+
+    def encoded(self) -> bytes:
+        return encode(
+            BundleForm(
+                v=1,
+                coalition=self.coalition,
+                targets=self.targets,
+                epochs=tuple(record.encoded() for record in self.epochs),
+                records=tuple(record.encoded() for record in self.records),
+            )
+        )
+
+
+def decode_bundle(data: bytes) -> Bundle:
+    """Read a bundle.
+
+    Raises:
+        DecodeError: malformed, not canonical, over a limit, or records or targets out of order.
+    """
+    form = decode(data, BundleForm, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
+    epochs = tuple(_record(item, "epoch", index) for index, item in enumerate(form.epochs))
+    records = tuple(_record(item, "record", index) for index, item in enumerate(form.records))
+    ids = [record.id for record in records]
+    if ids != sorted(set(ids)):
+        raise DecodeError("records are not in the order of their ids, each once")
+    if list(form.targets) != sorted(set(form.targets)):
+        raise DecodeError("targets are not in the order of their ids, each once")
+    if any(record.header.kind != "epoch" for record in epochs):
+        raise DecodeError("a record that is no epoch stands among the epochs")
+    if any(record.header.kind == "epoch" for record in records):
+        raise DecodeError("an epoch stands among the records")
+    return Bundle(form.coalition, form.targets, epochs, records)
+
+
+def _record(data: bytes, what: str, index: int) -> SignedRecord:
+    try:
+        return decode_record(data)
+    except DecodeError as exc:
+        raise DecodeError(f"{what} {index}: {exc}") from exc
+
+
+def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
+    """The ids of the records without which this one cannot be checked, sorted.
+
+    An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
+    the credentials of the intents among these records, and on lineage that it does not name. Only `close` finds both.
+
+    Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
+    """
+    body = record.body
+    wanted: set[bytes] = set()
+    if record.authority is not None:
+        wanted.add(record.authority)
+    for name in record.record.kind.depends_on:
+        value: bytes | tuple[bytes, ...] | None = getattr(body, name)
+        wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
+    if isinstance(body, Misbehaviour):
+        shown = (each.header.authority for each in contradicting(body))
+        wanted.update(authority for authority in shown if authority is not None)
+    return tuple(sorted(wanted - {record.id}))
+
+
+def credentials_of(records: Iterable[DecodedRecord[Form]]) -> tuple[bytes, ...]:
+    """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
+    return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
+
+
+def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iterator[tuple[bytes, R | None]]:
+    """The ids of everything that the targets depend on, each with its record. None if a record could not be found."""
+    queue = sorted(set(targets))
+    seen = set(queue)
+    while queue:
+        wanted = queue.pop()
+        record = find(wanted)
+        yield wanted, record
+        if record is None:
+            continue
+        named = dependencies(record)
+        if isinstance(record.body, Ask):
+            relied, lacking = relied_on(record.body, find(record.body.intent), find)
+            named += (*relied, *lacking, *credentials_of(relied.values()))
+        for dependency in named:
+            if dependency not in seen:
+                seen.add(dependency)
+                queue.append(dependency)
+
+
+def close(
+    targets: Iterable[bytes], find: Callable[[bytes], R | None]
+) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
+    """Everything that the targets depend on, and the ids that could not be found."""
+    found: dict[bytes, R] = {}
+    missing: list[bytes] = []
+    for record_id, record in closure(targets, find):
+        if record is None:
+            missing.append(record_id)
+        else:
+            found[record_id] = record
+    return found, tuple(sorted(missing))
+
+
+def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:
+    """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
+    return frozenset(each for epoch in used if epoch in epochs for each in epochs[epoch].governing())

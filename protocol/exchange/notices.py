@@ -1,0 +1,58 @@
+"""The notices that nodes gossip: heads and digests. Other nodes see from them which records they lack.
+
+A notice is a hint, and its content is not trusted. A node that lacks a named record pulls the record and verifies it.
+
+Spec: docs/spec/peer.md section 7.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
+from comity.protocol.writing.encoding import Form, decode_value, encode
+from comity.protocol.writing.identifiers import AssetId, Digest, Natural, ShortText
+
+
+class SlotHead(Form, frozen=True):
+    """The newest promoted actuation of one asset and partition of the author."""
+
+    asset: AssetId
+    generation: Natural
+    actuation: Digest
+    partition: ShortText = ""
+
+
+class Notice(Form, frozen=True, tag="heads", tag_field="notice"):
+    """The records that the author's organization has published since the previous notice.
+
+    Attributes:
+        coalition: the id of the genesis. A node ignores notices of other coalitions.
+        records: ids of governance records.
+        heads: the promoted actuations.
+    """
+
+    coalition: Digest
+    records: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=NOTICE_RECORDS_MAX)] = ()
+    heads: Annotated[tuple[SlotHead, ...], msgspec.Meta(max_length=NOTICE_HEADS_MAX)] = ()
+
+
+def encode_notice(notice: Notice) -> bytes:
+    return encode(notice)
+
+
+def decode_notice(data: bytes) -> Notice:
+    """Read a notice.
+
+    Raises:
+        DecodeError: the data is malformed, not canonical, over the limit, or not a notice.
+    """
+    value = decode_value(data, NOTICE_BYTES_MAX)
+    try:
+        notice: Notice = msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))
+    except (msgspec.ValidationError, ValueError, TypeError) as exc:
+        raise DecodeError(f"not a notice: {exc}") from exc
+    return notice

@@ -1,0 +1,254 @@
+"""The look of an officer at a result that waits: its columns, first rows, smallest groups, and what has changed.
+
+Rows are read in batches, and nothing is written. Groups and differences come from a hash of 64 bits for each row. Its
+keys are random for each look, so the author of a table cannot compute rows that hide each other beforehand.
+"""
+
+from __future__ import annotations
+
+import io
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from comity.node.client.look_forms import Look, LookPart, Stored
+from comity.node.client.runner_forms import Done, RunnerSettings
+from comity.steps.agent_queries.sources import file_of
+from comity.steps.permits.masking import with_persons
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, Obliged
+from comity.steps.tables import csv_cells
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
+from comity.steps.tables.open_file import PART_BYTES, OpenFile
+from comity.steps.tables.pandas_types import decoded, pa, pd
+from comity.steps.tables.parquet_batches import ParquetTable
+
+ROWS_SHOWN: Final = 20
+"""The first rows: a screen full. Half as many groups and added rows are shown."""
+COLUMNS_SHOWN: Final = 100
+"""Columns of each row that is shown. The list of columns has all of them."""
+CELL_CHARS: Final = 300
+"""Characters of a cell: a paragraph. All rows of a look then take a few megabytes at most."""
+ROW_BYTES: Final = 96
+"""Memory for each row while hashes are sorted. It turns the setting `memory_mb` into a number of rows."""
+
+
+class _BoundError(Exception):
+    """Reading all rows would take more time or memory than the settings allow."""
+
+
+class _Table:
+    """A verified file of Parquet or CSV. Each cell of CSV is its text."""
+
+    def __init__(self, file: OpenFile | bytes, stored: Stored) -> None:
+        self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
+        self.schema: Any
+        if self._is_csv:
+            names = csv_cells.column_names(self._view().read(PART_BYTES))
+            self.schema = pa.schema((name, pa.string()) for name in names)
+        else:
+            self.schema = ParquetTable(file).schema
+
+    def _view(self) -> Any:
+        return io.BytesIO(self._file) if isinstance(self._file, bytes) else self._file.view()
+
+    def batches(self, names: Sequence[str]) -> Iterator[Any]:
+        if self._is_csv:
+            return csv_cells.in_batches(self._view(), self.schema)
+        return ParquetTable(self._file).rows_of(names)
+
+    def cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
+        """Some columns of the rows at some places, as texts."""
+        found, first, batches = dict[int, list[str | None]](), 0, self.batches(names[:COLUMNS_SHOWN])
+        while len(found) < len(places) and (batch := next(batches, None)) is not None:
+            for place in (each for each in places if first <= each < first + len(batch)):
+                found[place] = [_cut(_text(batch[name][place - first])) for name in names[:COLUMNS_SHOWN]]
+            first += len(batch)
+        return [found[place] for place in places if place in found]
+
+
+def looked(job: Look, settings: RunnerSettings) -> Done:
+    """Show a version whose file has the recorded digest. No error repeats a value, because errors may be logged."""
+    try:
+        file = file_of(settings, job, job.version)
+        if file is None:
+            return Done("data_unreadable", "the node finds no readable file with the digest of this version")
+        if not _is_table(job.version):
+            size = job.version.size
+            note = f"The file is not a table, so it cannot be shown. Its {size:,} bytes have the recorded digest."
+            return Done(parts=[LookPart("file", "The file", [note])])
+        return Done(parts=_Look(job, settings, _Table(file, job.version)).parts())
+    except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
+        return Done("data_unreadable", f"the file of this version cannot be read ({type(exc).__name__})")
+
+
+def _is_table(version: Stored) -> bool:
+    return version.media_type in MEDIA_TYPES.values() and bool(version.columns)
+
+
+class _Look:
+    def __init__(self, job: Look, settings: RunnerSettings, table: _Table) -> None:
+        self._job, self._settings, self._table = job, settings, table
+        self._names: list[str] = table.schema.names
+        self._keys = {name: secrets.token_hex(8) for name in self._names}
+        self._ends = time.monotonic() + settings.seconds
+
+    def parts(self) -> list[LookPart]:
+        job, table = self._job, self._table
+        columns = LookPart("columns", "Columns", [], ["column", "type", "classes"])
+        columns.rows = [
+            [f.name, _cut(str(f.type)), ", ".join(job.classes.get(f.name, ()))] for f in table.schema
+        ]
+        first = LookPart("rows", "First rows", [], self._names[:COLUMNS_SHOWN], counts={"rows": table.rows})
+        first.rows = table.cells(range(ROWS_SHOWN), self._names)
+        first.notes = [f"Rows shown: {len(first.rows)} of {table.rows:,}."]
+        if len(self._names) > COLUMNS_SHOWN:
+            first.notes.append(f"Columns shown: the first {COLUMNS_SHOWN} of {len(self._names)}.")
+        groups = LookPart("groups", "Smallest groups")
+        changes = LookPart("changes", "Changes since the last approved version")
+        for part, fill in ((groups, self._groups), (changes, self._changes)):
+            try:
+                fill(part)
+            except _BoundError as exc:
+                part.notes.append(
+                    f"The rows were not counted: that needs more {exc} under [results] in node.toml."
+                )
+            except (UnwritableError, pa.ArrowException) as exc:
+                part.notes.append(
+                    f"The rows were not counted: a column cannot be read for it ({type(exc).__name__})."
+                )
+        return [columns, first, groups, changes]
+
+    def _groups(self, part: LookPart) -> None:
+        by, person = self._job.grouped_by, self._job.person
+        if not by:
+            part.notes.append(
+                "There is no grouping: the policy names no column to group this result by, and no quasi-identifier."
+            )
+            return
+        hashes = self._hashes(self._table, by)
+        first, group, rows = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)[1:]
+        sizes = {"rows": rows}
+        if person:
+            persons = self._hashes(self._table, [person], of_persons=True)
+            once = np.unique(hashes + persons, return_index=True)[1]
+            sizes = {"persons": np.bincount(group[once[persons[once] != 0]], minlength=len(rows)), **sizes}
+        smallest = np.lexsort([first, *reversed(sizes.values())])[: ROWS_SHOWN // 2].tolist()
+        labels = self._table.cells(first[smallest].tolist(), by)
+        part.columns, part.counts = [*sizes, *by[:COLUMNS_SHOWN]], {"groups": len(rows)}
+        part.rows = [
+            [*(str(s[n]) for s in sizes.values()), *row] for n, row in zip(smallest, labels, strict=True)
+        ]
+        part.notes += [
+            f"Groups shown: {len(smallest)} of {len(rows):,}.",
+            f"Persons are counted by the column {person}."
+            if person
+            else "No column of the result is known to name persons. One person may have several rows.",
+        ]
+
+    def _changes(self, part: LookPart) -> None:
+        """Compare with the last approved version. Its rows are only counted: a list may exclude them today."""
+        before, new = self._job.before, self._table
+        if before is None:
+            part.notes.append("No earlier version was approved and copied.")
+            return
+        part.notes.append(f"Rows: {before.rows:,} in version {before.generation}, and {new.rows:,} now.")
+        file = file_of(self._settings, self._job, before) if _is_table(before) else None
+        old = _Table(file, before) if file is not None else None
+        names = before.columns if old is None else old.schema.names
+        shared = [name for name in self._names if name in names]
+        changed = {
+            "New columns": [name for name in self._names if name not in names],
+            "Removed columns": [name for name in names if name not in shared],
+            "Columns with another type": [
+                n for n in shared if old and old.schema.field(n).type != new.schema.field(n).type
+            ],
+        }
+        part.notes += [f"{label}: {', '.join(some)}." for label, some in changed.items() if some]
+        if old is None or not shared:
+            gone = (
+                "the file of that version is gone" if before.media_type else "that version no longer counts"
+            )
+            why = gone if old is None else "the versions share no column"
+            part.notes.append(f"The rows cannot be compared: {why}.")
+            return
+        values, first, more = np.unique(self._hashes(new, shared), return_index=True, return_counts=True)
+        rows, earlier = int(more.sum()), np.sort(self._hashes(old, shared))
+        more -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
+        added = int(more[more > 0].sum())
+        part.counts = {"added": added, "removed": len(earlier) - rows + added}
+        part.columns = self._names[:COLUMNS_SHOWN]
+        part.rows = new.cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
+        part.notes += ["Rows are compared in the columns that both versions have."] * any(changed.values())
+        part.notes.append(
+            "Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.".format_map(
+                part.counts
+            )
+        )
+        part.notes += ["Examples of added rows:"] * bool(added)
+
+    def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
+        """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
+        found, rows = [np.zeros(0, np.uint64)], 0
+        for batch in table.batches(names):
+            if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
+                raise _BoundError("`memory_mb`")
+            if time.monotonic() > self._ends:
+                raise _BoundError("`seconds`")
+            if of_persons:
+                batch = with_persons(batch.select(names), [Obliged(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
+            columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
+            hashes = map(_hashed, columns, map(self._keys.__getitem__, names))
+            found.append(sum(hashes, np.zeros(len(batch), np.uint64)))
+        return np.concatenate(found)
+
+
+def _hashed(chunks: Any, key: str) -> Any:
+    """The hash of each value of a column under a key of 16 hex digits; 0 for a missing value."""
+    column = decoded(chunks).combine_chunks()
+    kind, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
+    if pa.types.is_primitive(kind) and not pa.types.is_null(kind) and kind.bit_width in (8, 16, 32, 64):
+        bits = column.view(f"int{kind.bit_width}").fill_null(0).to_numpy().astype(np.uint64)
+        return (
+            pd.util.hash_array(
+                pd.util.hash_array(bits ^ np.uint64(int(key, 16))) + np.uint64(int(key[::-1], 16))
+            )
+            * has_value
+        )
+    if pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType):
+        texts = pa.array(map(_text, column), pa.large_string())
+    else:
+        texts = column.cast(pa.large_binary() if "binary" in str(kind) else pa.large_string())
+    coded = texts.fill_null("").dictionary_encode()
+    hashes = pd.util.hash_array(
+        coded.dictionary.to_numpy(zero_copy_only=False), hash_key=key, categorize=False
+    )
+    return hashes[coded.indices.to_numpy()] * has_value
+
+
+def _text(value: Any, *, is_inner: bool = False) -> str | None:
+    """The exact text of a value of Arrow: bytes in hex, and texts inside a list or a struct in quotes."""
+    kind = value.type
+    if not value.is_valid:
+        return "NULL" if is_inner else None
+    if isinstance(value, pa.DictionaryScalar | pa.ExtensionScalar):
+        return _text(value.value, is_inner=is_inner)
+    if pa.types.is_struct(kind):
+        return (
+            "{" + ", ".join(f"{f.name}: {_text(value[n], is_inner=True)}" for n, f in enumerate(kind)) + "}"
+        )
+    if pa.types.is_nested(kind):
+        return "[" + ", ".join(str(_text(each, is_inner=True)) for each in value.values) + "]"
+    if "binary" in str(kind):
+        return f"0x{value.as_py().hex()}"
+    if "string" in str(kind):
+        return repr(value.as_py()) if is_inner else str(value.as_py())
+    return str(value.cast(pa.string()).as_py())
+
+
+def _cut(text: str | None) -> str | None:
+    if text is None or len(text) <= CELL_CHARS:
+        return text
+    return f"{text[:CELL_CHARS]}... ({len(text) - CELL_CHARS:,} more characters are not shown)"

@@ -1,0 +1,69 @@
+"""The types that the columns of a table have in an agent's SQL. Records name none, so they are read from a version."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.client import NodeClient, ReadAnswer, ReadForm
+from comity.node.client.runner_forms import Described
+from comity.protocol.writing.identifiers import PRODUCTION
+from comity.steps.agent_queries.column_types import ColumnTypes
+from comity.steps.agent_queries.sources import Source, Wanted
+from comity.steps.agent_queries.sql_types import selection, type_shown
+from comity.steps.tables.arrow import pa
+from comity.steps.tables.duckdb_types import literal
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+
+ROWS_SEEN: Final = 1_000
+"""Rows that are looked at. Some types, such as an interval, show only in a column with a value."""
+_WITH_NAMES: Final = ("STRUCT", "UNION")
+"""Types with names of fields. Such names may come from the values of rows that are withheld."""
+
+
+def types_of(
+    wanted: Described, client: NodeClient, sources: Sequence[Source], folder: Path
+) -> dict[str, str]:
+    """The types of the permitted columns of a table; none if no source has it. `folder` is out of the sandbox's reach.
+
+    Raises:
+        Exception: whatever the project's own code raises.
+    """
+    table, (partition,) = wanted.table, wanted.table.partitions
+
+    def check(digest: str, size: int) -> ReadAnswer:
+        answer = client.read(ReadForm("", table.asset, digest, size, partition, realm=wanted.realm))
+        return replace(answer, admitted=answer.admitted and answer.bound)
+
+    way = "staged" if wanted.realm == PRODUCTION else wanted.realm
+    values = (source.read(Wanted(table, partition, way, check)) for source in sources)
+    value = next((each for each in values if each is not None), None)
+    if value is None:
+        return {}
+    types, files = ColumnTypes(wanted.permitted), [str(folder / "rows.parquet")]
+    rows = _first_rows(types.taken(value))
+    with Path(files[0]).open("xb") as file:
+        kept = [name for name in rows.column_names if name in wanted.permitted.columns]
+        write_parquet(types.written(rows.select(kept)), file)
+    types.finish(files)
+    with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
+        read = f"read_parquet({literal(files[0])}, hive_partitioning = false)"
+        found = database.execute(f"DESCRIBE SELECT {selection(files)} FROM {read}").fetchall()  # ours
+    return {row[0]: _without_names(type_shown(row[1])) for row in found}
+
+
+def _first_rows(table: Any) -> Any:
+    table = reader_of(table) if isinstance(table, ParquetTable) else table
+    if isinstance(table, pa.RecordBatchReader):
+        table = pa.Table.from_batches([each for _, each in zip(range(1), table, strict=False)], table.schema)
+    return table.slice(0, ROWS_SEEN)
+
+
+def _without_names(kind: str) -> str:
+    """A type, or only the outermost word of one that names fields."""
+    if not any(f"{word}(" in kind for word in _WITH_NAMES):
+        return kind
+    return "LIST" if kind.endswith("]") else kind.partition("(")[0]

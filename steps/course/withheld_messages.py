@@ -1,0 +1,79 @@
+"""Says in sentences what Comity has taken out of new versions, so that nobody has to find out by what is missing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+
+from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
+from comity.protocol.writing.spelling import column_in_term
+from comity.steps.course.versions import NewVersion
+from comity.steps.permits.column_names import any_case
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
+
+
+def _replacements_in_words(version: NewVersion) -> Iterator[str]:
+    """The replacements of a permit in words, without the columns that were dropped."""
+    withheld = version.restricted.columns_withheld if version.restricted is not None else ()
+    dropped = set(map(any_case, withheld))
+    for term in version.permitted.obligations:
+        if term.code not in REPLACEMENTS:
+            continue
+        columns = columns_of(term.parameters)
+        kept = [name for name in columns if any_case(name) not in dropped]
+        if kept == columns:
+            yield term.message
+        else:
+            phrases = (in_words(term.code, parameters) for parameters in for_columns(term.parameters, kept))
+            yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
+
+
+def _group_may_be_one_person(version: NewVersion) -> bool:
+    """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
+    has_minimum = any(term.code == MIN_GROUP_ROWS for term in version.permitted.obligations)
+    if not has_minimum or counts_persons(version.permitted):
+        return False
+    return bool(version.measured and version.measured.index)
+
+
+def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+    """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
+    undeclared, withheld = set[str](), set[str]()
+    rows, subject = 0, ""
+    changes: dict[str, None] = {}
+    for version in versions:
+        permitted = version.permitted
+        changes |= dict.fromkeys(_replacements_in_words(version))
+        if _group_may_be_one_person(version):
+            subject = column_in_term(version.declared.subject) or "COLUMN"
+        if version.restricted is not None:
+            rows += version.restricted.rows_withheld
+            (undeclared if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
+    for change in changes:
+        yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
+    if subject:
+        sentence = (
+            f"{name} has a subject column, and min_group_rows counts rows, so a group can be one person."
+            f" Add `distinct={subject}` to the rule."
+        )
+        yield logging.WARNING, sentence
+    if undeclared:
+        sentence = (
+            f"{name} is written without {', '.join(sorted(undeclared))}. Neither the asset's definition nor the policy"
+            " lists them, so the permit does not cover them. To keep them, add them to `columns` of the asset in the"
+            " policy."
+        )
+        yield logging.WARNING, sentence
+    if withheld:
+        sentence = (
+            f"{name} is written without {', '.join(sorted(withheld))}, because the permit does not include them."
+            f" `comity why {name}` names the rule. If no rule names a column, add it to `columns` of the asset in the"
+            " policy."
+        )
+        yield logging.INFO, sentence
+    if rows:
+        sentence = (
+            f"{name} is written without {'1 row' if rows == 1 else f'{rows} rows'}, under an obligation of its permit."
+            f" `comity withheld {name}` says more."
+        )
+        yield logging.INFO, sentence

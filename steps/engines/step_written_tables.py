@@ -1,0 +1,323 @@
+"""A table that a step writes by itself. Comity looks at it before and after the work, and never changes its rows.
+
+Loaders keep nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
+Both count as parts of the table. So do the copies that dlt leaves in its staging schema.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import Final
+
+from comity.node.client import PermittedOutput, TermForm
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
+from comity.steps.engines.port import Engine
+from comity.steps.engines.statistics import clear_statistics
+from comity.steps.engines.table import Name
+from comity.steps.permits.checking import excess_of
+from comity.steps.permits.column_names import any_case, named
+from comity.steps.permits.nested_fields import NESTED, allowed_paths
+from comity.steps.permits.obligations import (
+    NAMED_MAX,
+    NOT_ENFORCEABLE,
+    as_met,
+    changes_values,
+    limits,
+    withheld_groups,
+    withholds,
+)
+from comity.steps.storage.port import Measured, with_older_rows
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+_KEPT: Final = (
+    "Comity deletes nothing that a step writes. Change the step to leave them out. Before it runs again"
+)
+_BY_NAME: Final = (
+    f"A table named TABLE{NESTED}NAME counts as a child table, unless it belongs to another asset. "
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Before:
+    """A table before the work. The defaults stand for a table that nobody has looked at.
+
+    Attributes:
+        filled: the columns that had a value; None if any may have had one.
+        load: the id of dlt's last load, if the table has such ids.
+        written: the partitions of the table that the step writes.
+        other_rows: the number of rows outside of them; None if nobody has counted them.
+        others_fit: whether those rows were seen to meet the obligations.
+    """
+
+    has_rows: bool = True
+    filled: Collection[str] | None = None
+    load: str = ""
+    written: Sequence[Belongs] = ()
+    other_rows: int | None = None
+    others_fit: bool = False
+
+
+def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
+    """Check that a look at a table could confirm its permit.
+
+    Args:
+        declared: the columns that the step says it writes.
+
+    Raises:
+        UnwritableError: it could not, or the permit withholds a declared column.
+    """
+    cure = "Hand Comity a comity.Query or a data frame"
+    if changes_values(permitted) or withheld_groups(permitted):
+        asked = "; ".join(term.in_words() for term in permitted.obligations)
+        said = (
+            f"the step writes its table by itself, and no look at a table confirms this obligation: {asked}"
+        )
+        raise unwritable(NOT_ENFORCEABLE, f"{said}. {cure}", asset=permitted.asset)
+    allowed = permitted.allowed(declared)
+    if beyond := ", ".join([repr(name) for name in declared if name not in allowed][:NAMED_MAX]):
+        said = f"the step writes its table by itself and declares {beyond}, which the permit does not allow"
+        raise unwritable(NOT_ENFORCEABLE, f"{said}. {cure}, or leave that out", asset=permitted.asset)
+
+
+def look_before(
+    target: Target,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    others: Iterable[str] = (),
+    also: Iterable[Belongs] = (),
+) -> Before:
+    """Check the table that exists.
+
+    Args:
+        others: the tables of other assets, without their schemas. They are not child tables, whatever their names.
+        also: further partitions that the step writes, which get looks of their own.
+
+    Raises:
+        UnwritableError: it has more than the permit allows.
+        EngineFailedError: the engine fails.
+    """
+    engine, written = target.engine, [*parts.values(), *also]
+    with _reading(target, permitted):
+        if (name := engine.found(target.name)) is None:
+            return Before(has_rows=False, written=written, other_rows=0, others_fit=True)
+        _, filled = _within(target, name, permitted, parts, others, only_filled=True)
+        children = () if any(parts.values()) else children_of(engine, name).values()
+        every = (*map(target.rows, parts.values()), *children)
+        has_rows = any(map(engine.has_rows, every))
+        before = Before(has_rows, filled, _load(engine, target.sql, "max"), written)
+        if not all(written):
+            return before
+        outside = target.outside(written, target.sql)
+        fits = _excess_rows(engine, name, outside, permitted) is None
+        return replace(before, other_rows=engine.count(outside), others_fit=fits)
+
+
+def look_after(
+    target: Target,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    subject: str,
+    before: Before,
+    others: Iterable[str] = (),
+) -> dict[str, Measured]:
+    """The content of each partition. If no column tells partitions apart, each has only the columns of the table.
+
+    Raises:
+        UnwritableError: there is no such table, or it has more than the permit allows.
+        EngineFailedError: the engine fails.
+    """
+    engine = target.engine
+    require_checkable(permitted, ())
+    with _reading(target, permitted):
+        if (name := engine.found(target.name)) is None:
+            said = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
+            raise unwritable(NOT_ENFORCEABLE, f"{said}. Name the table that the step writes")
+        children = children_of(engine, name)
+
+        def content_of(partition: str) -> Measured:
+            belongs = parts[partition]
+            hashes, nested = (
+                target.table.digest and bool(belongs or not partition),
+                None if belongs else children,
+            )
+            return measured(engine, target.rows(belongs), is_applied=False, hashes=hashes, children=nested)
+
+        contents = {each: content_of(each) for each in parts}
+        stored, columns = _within(target, name, permitted, parts, others)
+        _require_new_rows_seen(target, name, permitted, parts, before)
+        if (
+            limits(permitted)
+            and not engine.has_snapshots
+            and contents != {each: content_of(each) for each in parts}
+        ):
+            said = f"{target} has changed while Comity checked it: let only one step write it at a time"
+            raise unwritable(NOT_ENFORCEABLE, said)
+        older = [each for each in columns if before.filled is None or each in before.filled]
+        found: dict[str, Measured] = {}
+        for partition, belongs in parts.items():
+            rows, is_own, content = target.rows(belongs), bool(belongs) or not partition, contents[partition]
+            # Only the ids of dlt's loads show that all old rows are gone.
+            keeps_rows = before.has_rows and (not before.load or _load(engine, rows, "min") <= before.load)
+            content = replace(
+                content,
+                rows=content.rows if is_own else 0,
+                columns=columns,
+                older_columns=older if keeps_rows else (),
+                dataset=engine.dataset(name),
+                subjects=EngineRows(engine, rows, "written").subjects(subject) if subject else None,
+            )
+            found[partition] = with_older_rows(content, kept=keeps_rows)
+    for table in stored:
+        target.warn(*clear_statistics(table.source, table, permitted))
+    return found
+
+
+def _require_new_rows_seen(
+    target: Target, name: Name, permitted: PermittedOutput, parts: Mapping[str, Belongs], before: Before
+) -> None:
+    """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile."""
+    engine, written = target.engine, before.written or list(parts.values())
+    if not all(written):
+        return
+    outside = target.outside(written, target.sql)
+    empty = [key for key, belongs in parts.items() if not engine.has_rows(target.rows(belongs))]
+    cure = f"Compare the partition's key with the values of {', '.join(map(repr, written[0]))}"
+    if empty and (count := engine.count(outside)):
+        unseen = f"{target} has no row of the partition {empty[0]}"
+        added = 0 if before.other_rows is None else count - before.other_rows
+        if added > 0:
+            message = f"{unseen}, and new rows of no partition of this run: {added}. {cure}"
+            raise unwritable("partitions_not_mapped", message, rows=added)
+        target.warn(f"{unseen}. If you expect some: {cure}")
+    # Partitions from before a rule may break it until they are written again.
+    must_fit = bool(empty) or before.others_fit
+    if must_fit and (problem := _excess_rows(engine, name, outside, permitted)):
+        raise _refusal(problem, f"They are rows of no partition of this run. {cure}")
+
+
+def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
+    """Begin a transaction for one look."""
+    engine = target.engine
+    require_hashable(target, permitted)
+    if not engine.can_restrict and withholds(permitted):
+        said = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
+        raise unwritable(NOT_ENFORCEABLE, f"{said}. Return a data frame instead", asset=permitted.asset)
+    with ExitStack() as stack:
+        stack.enter_context(engine.shielded(f"{target} cannot be read", hides=withholds(permitted)))
+        stack.enter_context(engine.transaction(writes=False))
+        return stack.pop_all()
+
+
+def _load(engine: Engine, rows: str, which: str) -> str:
+    """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
+    for name in named(engine.columns(rows), "_dlt_load_id") if engine.can_restrict else ():
+        text = f"coalesce({engine.cast(engine.quote(name), 'text')}, '')"
+        return str(engine.run(f"select {which}({text}) from {rows} comity_rows")[0][0] or "")
+    return ""
+
+
+def _tables(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple[str, Name]]:
+    """Yield a table and each table whose name makes it a child of it, each with its path."""
+    yield "", name
+    begins, children = name[-1] + NESTED, children_of(engine, name)
+    alike = sorted(each for each in engine.beside(name) if each.startswith(begins))
+    own = (each for each in map(any_case, others if alike else ()) if each.startswith(any_case(begins)))
+    taken = tuple(each + NESTED for each in own)
+    for table in alike:
+        if (path := table.removeprefix(begins)) in children or not any_case(table + NESTED).startswith(taken):
+            yield path, (*name[:-1], table)
+
+
+def _within(
+    target: Target,
+    name: Name,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    others: Iterable[str],
+    *,
+    only_filled: bool = False,
+) -> tuple[list[_WrittenRows], list[str]]:
+    """Check all parts of a table. Returns them, and the columns for the record, or only those that have a value."""
+    engine, columns = target.engine, list[str]()
+    children, tables = children_of(engine, name), list(_tables(engine, name, others))
+    if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
+        staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
+        paths = ("", *children_of(engine, staged)) if staged else ()
+        tables += [each for each in _tables(engine, staged, ()) if each[0] in paths] if staged else ()
+    stored = [_WrittenRows(engine, table, path) for path, table in tables]
+    for rows in stored:
+        if problem := excess_of(rows, as_met(permitted)):
+            hint = "" if rows.path in ("", *children) else _BY_NAME
+            raise _refusal(problem, hint + _column_cure(stored, permitted))
+        if rows.table[:-1] == name[:-1] and rows.path in ("", *children):
+            recorded = rows.allowed_columns(permitted)
+            columns += map(recorded.__getitem__, rows.filled(list(recorded)) if only_filled else recorded)
+    for belongs in parts.values():
+        where = f" where {target.where(belongs, target.sql)}" if belongs else ""
+        if problem := _excess_rows(engine, name, target.rows(belongs), permitted):
+            raise _refusal(problem, f"{_KEPT}, delete them, or all rows: delete from {target.sql}{where}")
+    return stored, list(dict.fromkeys(filter(None, columns)))
+
+
+def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutput) -> TermForm | None:
+    """The obligation that some rows of a table break."""
+    if not permitted.obligations:
+        return None
+    if _unseen(engine, name) == "row-level":
+        problem = f"row-level security may hide rows of {engine.named(name)} from the check"
+        raise unwritable(NOT_ENFORCEABLE, f"{problem}: give Comity a connection that sees all rows")
+    return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
+
+
+def _refusal(problem: TermForm, cure: str) -> UnwritableError:
+    """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
+    code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
+    return unwritable(code, ". ".join(filter(None, (problem.message, cure))), **problem.parameters)
+
+
+class _WrittenRows(EngineRows):
+    """The rows of a table, or of the child table at a path. Their columns are named as loaders name nested fields."""
+
+    def __init__(self, engine: Engine, table: Name, path: str, rows: str = "") -> None:
+        super().__init__(engine, rows or engine.named(table), "written", f"the table {engine.named(table)}")
+        self.table, self.path = table, path
+
+    def filled(self, names: Sequence[str]) -> list[str]:
+        return list(names) if names and _unseen(self.engine, self.table) else super().filled(names)
+
+    def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
+        return allowed_paths(self.names, self.path, permitted, self.folded)
+
+
+def _column_cure(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> str:
+    """Name all columns whose values have to go, and the statements that remove them."""
+    places, statements = list[str](), list[str]()
+    for rows in stored:
+        if columns := rows.to_empty(permitted):
+            places.append(f"{rows.source} has {', '.join(map(repr, columns[:NAMED_MAX]))}")
+            statements.append(_cure(rows.engine, rows.table, columns))
+    cure = f"In all, {'; '.join(places)}. {_KEPT}, remove their values: {'; '.join(statements)}"
+    return cure if places else ""
+
+
+def _unseen(engine: Engine, table: Name) -> str:
+    """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
+    found = re.match(
+        r"it is a (view)|it has (row-level)", engine.obstacle(table) if engine.can_restrict else ""
+    )
+    return found[1] or found[2] if found else ""
+
+
+def _cure(engine: Engine, table: Name, columns: Collection[str]) -> str:
+    """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
+    name = engine.named(table)
+    if kind := _unseen(engine, table):
+        drops = ", ".join(f"drop column {engine.quote(each)}" for each in columns)
+        return f"drop view {name}" if kind == "view" else f"alter table {name} {drops}"
+    if engine.dialect == "spark" or not engine.required(table).isdisjoint(columns):
+        return f"truncate table {name}"
+    return f"update {name} set {', '.join(f'{engine.quote(each)} = null' for each in columns)}"

@@ -1,0 +1,67 @@
+"""The values that the files of a snapshot keep and no reader sees: dropped and renamed columns, and names of folders.
+
+A record hashes these files, so such a column is held to the permit like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+
+from comity.node.client import PermittedOutput
+from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.lakes.port import FileColumn
+from comity.steps.permits.checking import Result, require_within
+from comity.steps.permits.column_names import allowed_names, any_case, changes_of_columns, named
+from comity.steps.permits.nested_fields import require_flat, unrestrictable
+from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.permits.restriction import nested_columns
+from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.pandas_types import TEXTS
+
+
+def beyond_permit(
+    columns: Iterable[FileColumn], permitted: PermittedOutput, declared: Collection[str]
+) -> Iterator[tuple[FileColumn, UnwritableError]]:
+    """Yield the columns whose values a permit does not allow, with the refusal. No groups are counted."""
+    terms = [term for term in permitted.obligations if term.code in VALUE_OBLIGATIONS]
+    permitted = replace(permitted, obligations=terms)
+    for column in columns:
+        try:
+            if _is_restricted(column, permitted, declared):
+                _require_within(column, permitted)
+        except UnwritableError as exc:
+            yield column, exc
+
+
+def _is_restricted(column: FileColumn, permitted: PermittedOutput, declared: Collection[str]) -> bool:
+    """Whether a permit says anything about a column. Other columns are not read."""
+    if column.origin == "unnamed":
+        return bool(permitted.obligations) or not permitted.all_columns
+    if allowed_names([column.name], permitted, any_case):
+        if unrestrictable(nested_columns(pa.schema([(column.name, column.type)])), permitted):
+            return True
+        return bool(changes_of_columns([column.name], permitted))
+    if column.origin != "alias":
+        return True
+    if not permitted.columns:
+        return True
+    # A list of columns has no former names. Only those count that a policy or the definition knows.
+    if named([*permitted.ended, *declared], column.name):
+        return True
+    classed = "".join(keys.read + keys.made for keys in permitted.classed)
+    return not replace(permitted, columns=[], all_columns=True, withheld_keys=classed).allowed([column.name])
+
+
+def _require_within(column: FileColumn, permitted: PermittedOutput) -> None:
+    values = column.read().drop_null()
+    if values.type in TEXTS:
+        values = values.filter(pc.not_equal(values, ""))
+    if not len(values):
+        return
+    if column.origin == "unnamed":
+        raise unwritable(NOT_ENFORCEABLE, "a file has a dropped column whose name the log no longer tells")
+    table = pa.table({column.name: values})
+    require_within(Result([column.name], lambda _: [table], "added_to", any_case, what="a file"), permitted)
+    require_flat(nested_columns(table.schema), permitted)

@@ -1,0 +1,239 @@
+"""Seals the versions that exist in a store of files or in an exchange, and unseals them again.
+
+Each file is replaced at once, so a kill leaves either form of it. Both forms have the same records. The node's secrets
+are at hand, and no key is asked for.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from comity.node.client import NodeClient
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.sealing import MAGIC, Heading, secret_id
+from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
+from comity.steps.storage.disk.asset_folder import (
+    INTERMEDIATE_FOLDER,
+    NEXT_FOLDER,
+    RESULTS_FOLDER,
+    VERSIONS_FOLDER,
+    AssetFolder,
+    actuation_beside,
+    beside_sidecars,
+    files_below,
+    kept_versions,
+    read_sidecar,
+    read_whole,
+    results_folder,
+    unfinished,
+)
+from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, ReadFile
+from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed_in, sealing
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.exchange.shared_locations import location
+from comity.steps.storage.generations import made_in
+from comity.steps.storage.port import FileError
+
+_BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
+"""Folders whose files belong to a file above them."""
+
+_PICKLE_BYTES: Final = 256
+"""A sealed value begins within these first bytes of its pickle."""
+
+Told = Callable[[str, int, int], object]
+
+
+@dataclass(slots=True)
+class Changed:
+    """The number of files that were changed and that needed no change, and why others were left."""
+
+    changed: int = 0
+    already: int = 0
+    problems: list[str] = field(default_factory=list[str])
+
+
+@dataclass(slots=True)
+class Sealer:
+    """Seals the versions of one member that a policy seals, with the earlier and staged ones beside them."""
+
+    client: NodeClient
+    member: str
+    secret: bytes = field(repr=False)
+    done: Changed = field(default_factory=Changed)
+
+    def seal(self, place: str, told: Told) -> Changed:
+        """Seal a folder or a bucket.
+
+        Raises:
+            ConfigError: there is no such place.
+            NodeError: the node does not answer.
+        """
+        where = location("the place", place)
+        bucket = BucketExchange(where) if "://" in where else None
+        names = (
+            list(bucket.names())
+            if bucket
+            else [str(each) for each in beside_sidecars(_folder(where), _BESIDE)]
+        )
+        for number, name in enumerate(names):
+            told("sealing", number, len(names))
+            with _noted(self.done):
+                self._copy(bucket, name) if bucket else self._slot(Path(name))
+        if bucket is None and self.done.changed + self.done.already:
+            with _noted(self.done):
+                _require_no_values(Path(where))
+        return self.done
+
+    def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> Actuation | None:
+        """A version among some of one partition that a policy seals; None if there is none."""
+        made = {decode_sidecar(each).actuation.hex(): said[1] for each in sidecars if (said := made_in(each))}
+        own = [version for version, body in made.items() if body.asset.startswith(f"{self.member}/")]
+        known = self.client.sealed_versions(own)
+        if is_clear and own and known.unknown == own:
+            raise FileError(f"{where} is in clear, and the node has no record of it: materialize it again")
+        return next((made[each] for each in known.versions), None)
+
+    def _slot(self, path: Path) -> None:
+        sidecars = [read_sidecar(each) or b"" for each in (path, *kept_versions(path))]
+        if (made := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
+            return
+        with alone_in(path.parent):
+            recorded = actuation_beside(path)
+            results = results_folder(path).glob("[0-9a-f]" * 64)
+            for file in (path, *kept_versions(path), *results, *unfinished(path)):
+                with _noted(self.done):
+                    self._file(file, made, recorded if file == path else None)
+
+    def _file(self, path: Path, made: Actuation, recorded: Actuation | None) -> None:
+        if sealed_at(path) is not None:
+            self.done.already += 1
+        elif os.path.lexists(path):
+            before = path.lstat()
+            if not isinstance(file := read_whole(path), ReadFile):
+                return
+            if recorded is not None and recorded.content.digest.hex() != file.digest:
+                # It was changed, or written in audit mode. No key would be given for it.
+                raise FileError(f"{path} is in clear, and is not the recorded version: materialize it again")
+            _replace(path, before, _sealed(file, made, self.secret))
+            self.done.changed += 1
+        else:
+            return
+        # Only now, when the ciphertext has it.
+        AssetFolder(path.parent, shared=False).keep_salt(path, b"")
+
+    def _copy(self, bucket: BucketExchange, name: str) -> None:
+        made = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
+        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if made is not None else None) or (None, b"")
+        if isinstance(file, SealedFile):
+            self.done.already += 1
+            if salt_in(sidecar) and bucket.sidecar(name) == sidecar:
+                # A command was killed between the bytes and their sidecar.
+                bucket.write(name, file.content, with_salt(sidecar, b""))
+            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+        elif file is not None and made is not None:
+            sealed = _sealed(file, made, self.secret)
+            if bucket.sidecar(name) != sidecar:
+                raise FileError(f"{bucket.where(name)} was replaced meanwhile: run the command again")
+            # This also deletes the bytes of the version before.
+            bucket.write(name, sealed, with_salt(sidecar, b""))
+            self.done.changed += 1
+            bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
+
+
+@contextmanager
+def _noted(done: Changed) -> Generator[None]:
+    """A file that cannot be changed holds up no other."""
+    try:
+        yield
+    except (FileError, OSError) as exc:
+        done.problems.append(str(exc))
+
+
+def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
+    """Whether a file exists, and has no sealed content that begins within its first bytes."""
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return MAGIC not in file.read(within)
+
+
+def _require_no_values(root: Path) -> None:
+    """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
+    folder = root / INTERMEDIATE_FOLDER
+    if folder.is_dir() and any(_is_clear(each, _PICKLE_BYTES) for each in files_below(folder)):
+        raise FileError(
+            f"{folder} has values of graphs in clear, maybe sealed data: delete it between two runs"
+        )
+
+
+def _folder(where: str) -> Path:
+    if not Path(where).is_dir():
+        raise ConfigError(f"{where} is not a folder: name the `base` of your store, or an exchange")
+    return Path(where)
+
+
+def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
+    """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
+    heading = Heading(made.asset, secret_id(secret) + bytes.fromhex(file.digest), made.partition)
+    sealed = io.BytesIO()
+    sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
+    again = sealed_in(file.path, sealed.getvalue())
+    if again is None or again.opened(heading.key(secret)).data != file.data:
+        raise FileError(f"{file.path} does not open after it was sealed, and stays as it is")
+    return sealed.getvalue()
+
+
+def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
+    """Replace a file, unless a writer has replaced it meanwhile. Writers of copies take no lock that others see."""
+
+    def write(file: BinaryIO) -> None:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+        if not os.path.samestat(before, path.lstat()):
+            raise FileError(f"{path} was replaced meanwhile: run the command again")
+
+    partial = path.with_name(f".{before.st_ino:x}.partial")
+    with suppress(FileNotFoundError):
+        # A command that was killed has left it.
+        partial.unlink()
+    AssetFolder(path.parent, shared=False).write(path, write, through=partial)
+
+
+def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
+    """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
+
+    Raises:
+        ConfigError: there is no such folder.
+    """
+    done = Changed()
+    paths = [each for each in files_below(_folder(place)) if not each.name.endswith((".part", ".partial"))]
+    for number, path in enumerate(paths):
+        told("unsealing", number, len(paths))
+        with _noted(done), alone_in(path.parent):
+            before = path.lstat()
+            if (file := sealed_at(path)) is None:
+                continue
+            if (secret := secrets.get(file.heading.secret)) is None:
+                raise FileError(
+                    f"{path} is {file.heading.asset}, under the secret {file.heading.secret.hex()}. It is a partner's"
+                    " file, or only a newer backup has that secret"
+                )
+            if (member := file.heading.asset.partition("/")[0]) in path.relative_to(place).parts[:-1]:
+                raise FileError(
+                    f"{path} is a copy, which partners could then read without a permit. If you want that, name its"
+                    f" folder {member}"
+                )
+            plain = file.opened(file.heading.key(secret))
+            AssetFolder(path.parent, shared=False).keep_salt(path, plain.salt)
+            _replace(path, before, plain.data)
+            done.changed += 1
+    return done

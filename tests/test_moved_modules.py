@@ -1,0 +1,26 @@
+"""Imports through the earlier names of modules keep working."""
+
+from importlib import import_module
+
+import pytest
+
+from comity.moved_modules import MOVED
+
+
+def test_an_earlier_name_gives_the_present_module():
+    for old in MOVED.keys() - {"node.signing_hand", "node.client.sql"}:
+        module = import_module(f"comity.{old}")
+        assert module is import_module(f"comity.{MOVED[old]}")
+        assert module.__spec__.name == f"comity.{MOVED[old]}"
+
+
+def test_signing_hand_keeps_its_names():
+    from comity.node import signing_hand
+
+    assert signing_hand.whole_pattern("clinic.example", "visits") == "clinic.example/visits"
+    assert signing_hand.Hand is import_module(f"comity.{MOVED['node.signing_hand']}").Hand
+
+
+def test_an_unknown_module_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("comity.node.absent")
