@@ -46,7 +46,7 @@ def all_python_files() -> list[Path]:
 def broken(path: Path) -> Iterator[str]:
     """What a file breaks. It is parsed and walked once for all rules: there are many files."""
     nodes = nodes_of(path.read_text(encoding="utf-8"))
-    rules = (*OF_MODULES, *OF_TESTS) if path.is_relative_to(ROOT / "tests") else OF_MODULES
+    rules = (*OF_MODULES, *OF_TESTS) if path.is_relative_to(ROOT / "tests") else (*OF_MODULES, vague_names)
     for rule in rules:
         yield from (f"{path.relative_to(ROOT)}: {problem}" for problem in rule(nodes))
 
@@ -114,6 +114,16 @@ def sleeps(nodes: Nodes) -> Iterator[str]:
                 yield f"line {call.lineno}: {called}: wait for an event, or let a mock clock jump"
 
 
+def vague_names(nodes: Nodes) -> Iterator[str]:
+    for node in nodes:
+        if getattr(node, "name", "") in ("parsed", "copy_if_due"):  # their parameters are released
+            continue
+        names = getattr(node, "target" if isinstance(node, ast.For | ast.AsyncFor) else "args", None)
+        for part in ast.walk(names) if isinstance(names, ast.AST) else ():
+            if getattr(part, "id", getattr(part, "arg", "")) in ("each", "said", "found"):
+                yield f"line {part.lineno}: name the loop variable or parameter by what it is"
+
+
 OF_MODULES: Final = (long_functions, relative_imports, bare_excepts, missing_docstring)
 OF_TESTS: Final = (mocks, sleeps)
 
@@ -128,6 +138,8 @@ def test_every_file_keeps_the_rules() -> None:
     ("rule", "breach"),
     [
         (long_functions, "def f():\n" + "    pass\n" * FUNCTION_LINES_MAX),
+        (vague_names, "for _, each in pairs: pass"),
+        (vague_names, "def f(*, said): pass"),
         (relative_imports, "from . import a"),
         (bare_excepts, "try:\n    pass\nexcept:\n    pass"),
         (missing_docstring, "X = 1"),

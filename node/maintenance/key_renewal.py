@@ -117,7 +117,6 @@ def renew(
     """Give a home's node new keys, in all of its coalitions. The old ones work until its next start.
 
     With `again`, a node whose certificate counts keeps its keys.
-
     If a call was interrupted, the next call goes on with the keys that it had made.
 
     Args:
@@ -148,32 +147,18 @@ def renew(
     staged = {name: SigningKey.from_seed(seed) for name, seed in seeds.items()}
     newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
     signed: list[_Signed] = []
-    for coalition_hand, author in authors.items():
-        certificate = (keeps and valid[coalition_hand]) or certify(
-            author, newer, now(), days=days, number=sequence_number()
-        )
+    for within, author in authors.items():
+        kept = valid[within] if keeps else None
+        certificate = kept or certify(author, newer, now(), days=days, number=sequence_number())
         own = [record for record in wanted if record.header.coalition == author.coalition]
-        signed.append(
-            _sign(
-                coalition_hand,
-                author,
-                (card, newer),
-                certificate,
-                Held(held[coalition_hand].counting, own),
-                taken,
-            )
-        )
+        records = Held(held[within].counting, own)
+        signed.append(_sign(within, author, (card, newer), certificate, records, taken))
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
-    for coalition_hand, its in zip(authors, signed, strict=True):
-        _keep(
-            coalition_hand.home,
-            coalition_hand.coalition(),
-            newer,
-            (its.certificate, *its.anew.values(), *its.back),
-        )
+    for within, its in zip(authors, signed, strict=True):
+        _keep(within.home, within.coalition(), newer, (its.certificate, *its.anew.values(), *its.back))
         if running:
-            _tell(coalition_hand, (its.certificate, *its.anew.values()))
+            _tell(within, (its.certificate, *its.anew.values()))
     write_card(hand.home.card, newer)
     _put_in_place(hand.home, names, taken)
     anew = {was: new for each in signed for was, new in each.anew.items()}

@@ -61,8 +61,8 @@ class InEngine(Place):
 
         return KeptInput(self.name, content, partners=self.is_partners)
 
-    def parsed(self, version: Found[Any]) -> object:
-        return arrow_table(version.content)
+    def parsed(self, found: Found[Any]) -> object:
+        return arrow_table(found.content)
 
     def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
         with opened(self._table, self.asset.name) as target:

@@ -61,8 +61,8 @@ class InStore(Place):
         del course, loads
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
-    def parsed(self, version: Found[Any]) -> object:
-        return self._store.parsed(version, partners=self.is_partners)
+    def parsed(self, found: Found[Any]) -> object:
+        return self._store.parsed(found, partners=self.is_partners)
 
     def require_room(self, course: Course) -> None:
         course.require_place(self._store, [self.asset.slot])
@@ -160,10 +160,10 @@ class WithCaller(Unstaged):
     def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
         return loaded if is_batch_frame(loaded := read_version().content) else super().frame(read_version)
 
-    def parsed(self, version: Found[Any]) -> object:
-        if is_batch_frame(version.content):
+    def parsed(self, found: Found[Any]) -> object:
+        if is_batch_frame(found.content):
             raise ConfigError("its rows stay in Spark: ask for them with read(name, pyspark.sql.DataFrame)")
-        return arrow_table(version.content() if callable(version.content) else version.content)
+        return arrow_table(found.content() if callable(found.content) else found.content)
 
     def require_room(self, course: Course) -> None:
         self.require_in_place(course, "`save`")
@@ -234,9 +234,9 @@ class WithLocalNode(Unstaged):
         named = self._folder.path(asset.slot.path, "", "pickle").with_suffix("")
         self.file = named.joinpath(*filter(_is_name, asset.partition.replace("|", "/").split("/")))
 
-    def parsed(self, version: Found[Any]) -> object:
+    def parsed(self, found: Found[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
-        return arrow_table(pickle.loads(version.content))  # noqa: S301
+        return arrow_table(pickle.loads(found.content))  # noqa: S301
 
     def _content(self) -> tuple[Measured, object]:
         found = read_file(self.file)

@@ -56,7 +56,7 @@ class Store(ABC):
         """
 
     @abstractmethod
-    def parsed(self, version: Found[Any], *, partners: bool) -> object:
+    def parsed(self, found: Found[Any], *, partners: bool) -> object:
         """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""
 
     @abstractmethod

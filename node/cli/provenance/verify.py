@@ -90,13 +90,8 @@ def verify(
             pinned = _read_roots(
                 path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None
             )
-        elif fingerprint is not None and not place.is_dir():
-            pinned = _roots_in(bundle, fingerprint)
         else:
-            raise typer.BadParameter(
-                f"say which coalition {bundle} should come from, with --roots FILE or --fingerprint HEX."
-                " A member gets them from `comity coalition roots`"
-            )
+            pinned = _roots_in(bundle, None if place.is_dir() else fingerprint)
         try:
             if place.is_dir():
                 from comity.node.cli.provenance.verify_report import Demands, verify_folder
@@ -127,13 +122,18 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
     return roots
 
 
-def _roots_in(file: Path, digits: str) -> Roots:
+def _roots_in(file: Path, digits: str | None) -> Roots:
     """The roots with a fingerprint, among those of the epochs of a bundle or a proof."""
     from comity.attestation.bundles.roots import require_fingerprint, roots_at
     from comity.node.home.owner_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
 
+    if digits is None:
+        raise typer.BadParameter(
+            f"say which coalition {file} should come from, with --roots FILE, or for a single file --fingerprint HEX."
+            " A member gets them from `comity coalition roots`"
+        )
     data, _ = read_file(file, BUNDLE_BYTES_MAX)
     bundle = read_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
     try:

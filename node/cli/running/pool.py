@@ -90,10 +90,7 @@ def pool(
     """
     from comity.node.client import pool_client
 
-    # Otherwise Python searches all of sqlglot and Arrow for garbage before it ends.
-    atexit.register(gc.freeze)
-    # Arrow imports NumPy, whose idle threads would spin.
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    _spare_cpu()
     client = _client(at)
     if tables or not sql:
         offered = pool_client.offered_tables(client)
@@ -120,6 +117,13 @@ def pool(
         out,
         proof,
     )
+
+
+def _spare_cpu() -> None:
+    # Otherwise Python searches all of sqlglot and Arrow for garbage before it ends.
+    atexit.register(gc.freeze)
+    # Arrow imports NumPy, whose idle threads would spin.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 
 def _client(at: Here) -> NodeClient:

@@ -56,9 +56,9 @@ class DuckDB(Store):
             " (partner_assets(io_manager_key=...)), or from comity.Files with an exchange"
         )
 
-    def parsed(self, version: Found[KeptTable], *, partners: bool) -> object:
+    def parsed(self, found: Found[KeptTable], *, partners: bool) -> object:
         del partners
-        return version.content.parsed()
+        return found.content.parsed()
 
     def table_written(self, written: WrittenTable) -> object:
         from comity.steps.tables.batches import whole

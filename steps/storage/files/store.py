@@ -128,11 +128,11 @@ class Files(Store):
         exchange = self._locations(self.read_from or self.exchange).of(name.partition("/")[0])
         return PartnerInput(name, exchange, self.partner_bytes_max)
 
-    def parsed(self, version: Found[FormattedFile], *, partners: bool) -> object:
+    def parsed(self, found: Found[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadBounds, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        content, file = version.content, version.content.plain
+        content, file = found.content, found.content.plain
         if isinstance(file, LargeFile):
             return ParquetTable(file.opened)
         if (
@@ -142,7 +142,7 @@ class Files(Store):
             and file.size >= LARGE_FILE_BYTES
         ):
             return ParquetTable(file.data)
-        bounds = ReadBounds(self.partner_bytes_max, version.rows) if partners else None
+        bounds = ReadBounds(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
         return parse_table(file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
 
@@ -186,22 +186,22 @@ class Files(Store):
         )
 
     def copy_if_due(
-        self, client: Callable[[], NodeClient], member: str, slot: Slot, version: Found[FormattedFile]
+        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: Found[FormattedFile]
     ) -> Copied:
         """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
-        file = version.content.file
+        file = found.content.file
         # A version that was made in a preview or in another way is not for partners.
         copies = self.copies(member, slot) if file.path == self.in_place.path(slot) else None
         # The reading process may not be allowed to publish. The next write publishes, too.
         with contextlib.suppress(FileError):
             if (
                 copies is not None
-                and version.sidecar
-                and copies.are_due(version.sidecar, recovered=version.recovered)
+                and found.sidecar
+                and copies.are_due(found.sidecar, recovered=found.recovered)
             ):
                 # Publish the version that was read, not the current file: a later version may have replaced it.
                 data = file.data if isinstance(file, ReadFile) else None
-                return copies.make(client(), version.actuation, data, version.sidecar)
+                return copies.make(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
 
     def copy_approved(self, client: NodeClient, within_s: float = math.inf) -> tuple[list[str], list[str]]:
