@@ -149,15 +149,11 @@ print(json.dumps({{"file": comity.__file__, "imported": imported, "present": pre
 
 
 def test_the_client_needs_no_extra(installation: Installation) -> None:
-    if not (ROOT / "node/client/node_client.py").exists() and not (ROOT / "node/client").exists():
-        pytest.skip("comity.node.client is not written yet")
     installation.run("python", "-c", "import comity.node.client")
 
 
 def test_help_answers_at_once(installation: Installation) -> None:
     """It costs little more than what draws it, by turns in one run: a machine of another speed changes both."""
-    if not (ROOT / "node/cli/app.py").exists() and not (ROOT / "node/cli").exists():
-        pytest.skip("comity.node.cli is not written yet")
     assert "Usage" in installation.run("comity", "--help")
     ratios = (
         installation.cost("comity", "--help")

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, reduce
 from itertools import pairwise
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -207,14 +207,14 @@ def counted_by(cases: Iterable[Case]) -> list[Counted]:
     The cases of one ask can differ, because a voter may know that a statement was withdrawn.
     """
     distinct_cases = {(case.ask.id, *(record.id for record in case.candidates)): case for case in cases}
-    by_class: list[Counted] = []
-    for first, *others in zip(*map(code_counted, distinct_cases.values()), strict=True):
-        authorships, reviews = first.authorships, first.reviews
-        for other in others:
-            authorships = tuple(authorship for authorship in authorships if authorship in other.authorships)
-            reviews = tuple(review for review in reviews if review in other.reviews)
-        by_class.append(Counted(first.writer, authorships, reviews))
-    return by_class
+    by_class = zip(*map(code_counted, distinct_cases.values()), strict=True)
+    return [reduce(_counted_in_both, by_case) for by_case in by_class]
+
+
+def _counted_in_both(first: Counted, second: Counted) -> Counted:
+    authorships = tuple(authorship for authorship in first.authorships if authorship in second.authorships)
+    reviews = tuple(review for review in first.reviews if review in second.reviews)
+    return Counted(first.writer, authorships, reviews)
 
 
 def _vouchings_of(

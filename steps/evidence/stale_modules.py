@@ -54,7 +54,7 @@ def _differences(names: Mapping[str, object], tree: ast.Module, module: CodeType
     variables = _variables(tree)
     for name, literal in _literals(tree).items():
         value = names.get(name, literal)
-        if isinstance(literal, list | dict | set | tuple) and name in variables:
+        if type(literal).__name__ in ("list", "dict", "set", "tuple") and name in variables:
             continue
         if type(value) is not type(literal) or value != literal:
             yield name not in variables

@@ -24,8 +24,8 @@ from two_days import two_days
 
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors/reports"
-OF_AUDIT = """completeness findings headline missing_rows old_versions page past question requests rows tables timeline
-verdict witnesses"""
+OF_AUDIT = """completeness findings headline missing_rows old_versions page past_governance row_filter
+rows_from_records rows tables timeline log_verdict witnesses"""
 WORDED = {
     **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
     "protocol/bodies/engine_media_types.py": None,

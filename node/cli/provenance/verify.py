@@ -145,10 +145,10 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
                 return roots
     except DecodeError as exc:
         raise DecodeError(f"{file}: {_no_bundle(bundle, str(exc))}") from exc
-    raise Refused(
+    raise VerificationError(
         "roots_other",
-        f"{file} is from another coalition than this fingerprint, or older than it",
-        hint="a member gets earlier fingerprints from `comity coalition roots --epoch N`",
+        f"{file} is from another coalition than this fingerprint, or older than it."
+        " A member gets earlier fingerprints from `comity coalition roots --epoch N`",
     )
 
 

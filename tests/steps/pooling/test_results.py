@@ -72,7 +72,7 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
         ("a", "x", "5", "50", "1 of 1", "yes"),
         ("b", "x", "withheld", "withheld", "0 of 1", "no"),
     )
-    assert "earlier question at b." in " ".join(result.notes)
+    assert "earlier question at b:" in " ".join(result.notes)
 
 
 @pytest.mark.parametrize(
