@@ -51,8 +51,8 @@ from libp2p.transport.tcp.tcp import TCP, TCPListener
 from libp2p.transport.upgrader import TransportUpgrader
 from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  it has types, and does not say so
 
-from comity.gossip.dialling import Connect, ProxyError
 from comity.gossip.handshakes import HandshakeGate
+from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import PEERS_MAX, parse_address
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 

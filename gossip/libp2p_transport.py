@@ -25,7 +25,6 @@ from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 
-from comity.gossip.dialling import Connect, ProxyError
 from comity.gossip.guests import GuestHandler
 from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, name_coalition, opening
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
@@ -44,6 +43,7 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import Circuit, Circuits, direct, open_stream
 from comity.gossip.streams import AnswerStream, RequestStream
+from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import (
     Bounds,
     Fault,

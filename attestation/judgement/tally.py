@@ -259,7 +259,7 @@ def _best_claim(
 
     Args:
         quorum: how many of these votes are needed.
-        silent: members that are supposed to support whatever is claimed.
+        silent: members without a vote. They count as supporting any claim, to show what their answers could change.
         discounted: members whose votes do not count towards the quorum.
     """
     if len(votes) < quorum:

@@ -67,8 +67,8 @@ from comity.steps.storage.port import (
     Slot,
     words_of,
 )
+from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
-from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 C = TypeVar("C")

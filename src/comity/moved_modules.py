@@ -22,6 +22,7 @@ MOVED: Final = {
     "attestation.policy.places": "attestation.policy.text_positions",
     "attestation.policy.value_doubts": "attestation.policy.masking_lint",
     "dagster_bridge.gate.written": "dagster_bridge.gate.output_metadata",
+    "gossip.dialling": "gossip.tcp_connection",
     "node.agents.looks": "node.agents.result_rows",
     "node.agents.telling": "node.agents.tool_answers",
     "node.api.coalition_meant": "node.api.request_coalition",
@@ -140,6 +141,7 @@ MOVED: Final = {
     "steps.course.comparing": "steps.course.column_copies",
     "steps.course.left_out": "steps.course.withheld_messages",
     "steps.engines.looking": "steps.engines.step_written_tables",
+    "steps.exec.command": "steps.exec.child_processes",
     "steps.lakes.fitting": "steps.lakes.schema_fitting",
     "steps.lakes.in_files": "steps.lakes.hidden_columns",
     "steps.permits.chance": "steps.permits.chance_matches",
@@ -148,6 +150,7 @@ MOVED: Final = {
     "steps.permits.same_kind": "steps.permits.original_types",
     "steps.pooling.blurring": "steps.pooling.cell_ranges",
     "steps.storage.files.in_place": "steps.storage.files.sealing_in_place",
+    "steps.storage.unpromoted": "steps.storage.samples_and_previews",
     "steps.tables.csv_written": "steps.tables.csv_normalizing",
 }
 

@@ -38,7 +38,7 @@ from comity.steps.permits.restriction import restricted
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Measured, Slot
-from comity.steps.storage.unpromoted import kept_in
+from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq
 from comity.steps.tables.data_frames import PANDAS, in_one
 from comity.steps.tables.formats import MEDIA_TYPES, unwritable

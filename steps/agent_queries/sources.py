@@ -43,7 +43,7 @@ from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
 from comity.steps.storage.port import NO_KEY, UNBOUND, FileError, Measured, Slot
-from comity.steps.storage.unpromoted import is_kept_apart
+from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
 from comity.steps.tables.data_frames import of_pandas

@@ -38,8 +38,8 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, words_of
+from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.storage.store import Store
-from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:

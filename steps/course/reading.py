@@ -13,7 +13,7 @@ from comity.protocol.exchange.sealing import Heading
 from comity.steps.course.errors import ReadRefused, unanswered, unavailable
 from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
 from comity.steps.storage.port import NO_KEY, Found, words_of
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in
+from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 
 C = TypeVar("C")
 KeyOf: TypeAlias = Callable[[Heading], bytes | None]

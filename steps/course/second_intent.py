@@ -14,7 +14,7 @@ from comity.steps.course import asking
 from comity.steps.course.column_copies import copy_causes
 from comity.steps.course.errors import WriteRefused
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.unpromoted import kept_in
+from comity.steps.storage.samples_and_previews import kept_in
 
 _ADVICE: Final = (
     "When that has arrived, run the step again: it continues this request, unless it has stored another output. If you"

@@ -15,8 +15,8 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.port import Slot, portions
+from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in, sample_of
 from comity.steps.storage.store import Store
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
 from comity.steps.tables.formats import UnwritableError
 
 

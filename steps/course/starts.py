@@ -32,7 +32,7 @@ from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswere
 from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.port import Measured
-from comity.steps.storage.unpromoted import kept_in
+from comity.steps.storage.samples_and_previews import kept_in
 
 _LAPSES: Final = ("permit_expired", "voted_twice")
 """Causes for which a permit no longer counts, while a new one may."""

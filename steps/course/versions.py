@@ -24,7 +24,7 @@ from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError, Measured, Slot, Storage
-from comity.steps.storage.unpromoted import is_kept_apart, kept_in
+from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:

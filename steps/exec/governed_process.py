@@ -41,7 +41,7 @@ from comity.steps.course.errors import StepDeferred, StepError
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
-from comity.steps.exec.command import run_command
+from comity.steps.exec.child_processes import run_command
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process, unreviewable
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import laid, work_folder
@@ -58,7 +58,7 @@ from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot, WrittenFile
-from comity.steps.storage.unpromoted import kept_in
+from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:

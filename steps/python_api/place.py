@@ -17,8 +17,8 @@ from comity.steps.python_api.assets import Asset
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import Found, WrittenFile
+from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 from comity.steps.storage.store import Store
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 from comity.steps.tables.arrow import gives_table
 from comity.steps.tables.formats import is_spark, unwritable
 

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
 from comity.steps.storage.port import LAKE_TABLE, FileError, FileMissingError, Found, Slot, Storage, words_of
-from comity.steps.storage.unpromoted import IN_PLACE, is_kept_apart
+from comity.steps.storage.samples_and_previews import IN_PLACE, is_kept_apart
 
 C = TypeVar("C")
 

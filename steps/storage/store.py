@@ -12,7 +12,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.port import FileError, Found, Slot, Storage, portions
-from comity.steps.storage.unpromoted import IN_PLACE
+from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:

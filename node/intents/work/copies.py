@@ -58,7 +58,8 @@ from comity.protocol.writing.verified import VerifiedRecord, is_a
 def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
-    If the copy is about to be made, the release is recorded first, and the owners of the data are told.
+    With `form.copying`, the release is recorded first, and the owners of the data are told. Without it, the caller
+    only asks.
 
     Raises:
         Refused: `not_found`: this organization has made no such version; `form_invalid`; `governance_missing`.

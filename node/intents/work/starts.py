@@ -160,7 +160,11 @@ class _Ready:
 
 
 def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _Beginning:
-    """Check what is the same for every output of a permit."""
+    """Check that a run may begin an asset under its intent's permit, and collect the earlier work on its partitions.
+
+    The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
+    one that has asked for the same. No other run may have begun, except those that this one resumes.
+    """
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     pursuit = core.requester.pursuit(intent_id)
     if pursuit is None:

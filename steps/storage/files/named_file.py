@@ -19,8 +19,8 @@ from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.storage.store import VERSIONS_MAX
-from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.formats import UnwritableError
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.node.client import StepAnswer, StepForm, TermForm, WayTried
-from comity.steps.storage.unpromoted import SAMPLE_ROWS_MAX, sample_of
+from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX, sample_of
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.steps.exec import command as process_command
+from comity.steps.exec import child_processes as process_command
 from exec_runs import END_S, PATIENTS, Bench, ended
 from fake_node import FakeNode
 

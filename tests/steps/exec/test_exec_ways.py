@@ -15,7 +15,7 @@ from api_calls import equip, solo
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.deciding.ways import APART, WAYS
 from comity.protocol.writing.envelope import decode_record
-from comity.steps.storage.unpromoted import SAMPLE_ROWS_MAX
+from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX
 from exec_runs import Bench, Done
 from houses import RunningHouse, environment
 from world import policy_body
