@@ -100,7 +100,7 @@ def admitted(
 
     Args:
         ask: asks the node about a version.
-        folder: where the work keeps its results (`unpromoted.kept_in`). A version that earlier work has put there is
+        folder: where the work keeps its results (`kept_in`). A version that earlier work has put there is
             preferred, if the node admits it.
 
     Raises:

@@ -64,7 +64,7 @@ class Store(ABC):
         """The table that the work has written itself."""
 
     def storage(self, folder: str) -> Storage[Any, Any]:
-        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`unpromoted.kept_in`)."""
+        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`kept_in`)."""
         return self.in_place if folder == IN_PLACE else self.in_place.apart(folder)
 
     def own(self, name: str, path: Sequence[str]) -> StoredAsset:
