@@ -37,7 +37,7 @@ _HEADINGS: Final = {
 _CAUSES: Final = {
     "threshold": "Some figures stay at {}, because too few persons are behind them, or two persons dominate them.",
     "earlier": "Some figures are ranges or withheld because of an earlier question at {}: the difference would reveal"
-    " a small group. Leave that group out with WHERE, or ask the site's officer.",
+    " a few persons, as in a small group of that question. Only the site's officer can allow these figures.",
     "memory": "Some figures are ranges or withheld because the memory of earlier answers was lost at {}.",
 }
 

@@ -153,7 +153,8 @@ def _listed(cells: Any, column: Column) -> Any:
         alike = [theirs for theirs in column.values if theirs.casefold().startswith(value.casefold())]
         flags.append(_flag("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}"))
     raise _MisfitError(
-        f"has {_some(others)}, but the terms list {_some(list(column.values))}: map yours with {' '.join(flags)}"
+        f"has {_some(others)}, but the terms list {_some(list(column.values))}:"
+        f" have the inviter add yours to the terms, or map them with {' '.join(flags)}"
     )
 
 

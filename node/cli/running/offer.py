@@ -336,7 +336,7 @@ def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str, *
     if not asked.answer:
         raise ConfigError("this organization has no answer to that question")
     if not yes:
-        _require_accepted(at, _RISK_OF_LEAVE)
+        _require_accepted(at, f"{asked.asker} has asked {_cut(asked.sql)!r}. {_RISK_OF_LEAVE}")
     hand = replace(at, coalition=asked.coalition).hand()
     body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
     record = hand.holder(key, hand.credential(credential)).write(
