@@ -373,8 +373,9 @@ async def test_what_waits_appears_by_itself(place: Path, at: Browsers) -> None:
                 rows.nth(1).wait_for()
                 return rows.all_inner_texts()
 
-            found = await screen.do(told_apart)
-            assert [each.rpartition(", ")[2] for each in found] == ["version 1.", "version 2."]
+            # Requests of the same second are listed by their random ids.
+            lines = await screen.do(told_apart)
+            assert sorted(line.rpartition(", ")[2] for line in lines) == ["version 1.", "version 2."]
 
             # A menu of the browser takes the release of the button that opened it, and does not stop the page.
             def menu(page: Page) -> None:
