@@ -1,4 +1,4 @@
-"""The format of sealed files: public vectors, its frame, and files that were changed in any way."""
+"""The format of sealed files: public vectors and our own, its frame, and files that were changed in any way."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from random import Random
 
 import msgpack
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from comity.protocol.exchange.sealing import MAGIC, Heading, salt_of, secret_id
 from comity.steps.storage.disk import sealed_files
@@ -29,6 +30,7 @@ STORED = (
 SECRET, PATH = bytes(range(32)), Path("file")
 HEADING = Heading("north.example/released", secret_id(SECRET) + salt_of(bytes(32), "2026"), "2026")
 KEY = HEADING.key(SECRET)
+CHUNK = 16_384
 
 
 def sealed(data: bytes) -> bytes:
@@ -59,6 +61,26 @@ def test_wycheproof_agrees_on_chunked_encryption():
                 decrypted(PATH, [data], key, context, len(data))
 
 
+def chunked(data: bytes, salt: bytes) -> list[bytes]:
+    """Cobblestone-256 from HMAC and AES-GCM alone, as c2sp.org/chunked-encryption defines it: the header, then the chunks."""
+    info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.written()
+    derived = hmac.digest(KEY, info + b"\1", "sha512")
+    derived += hmac.digest(KEY, derived + info + b"\2", "sha512")
+    cipher, nonce, parts = AESGCM(derived[:32]), int.from_bytes(derived[32:44]), [salt + derived[44:76]]
+    for number, start in enumerate(range(0, len(data) + 1, CHUNK)):
+        parts.append(cipher.encrypt((nonce ^ number).to_bytes(12), data[start : start + CHUNK], None))
+    return parts
+
+
+@pytest.mark.parametrize("order", ["0", "01", "012", "013", "0213", "01123", "01233"])
+def test_chunks_open_only_complete_and_in_order(order):
+    data = Random(1).randbytes(2 * CHUNK)
+    parts = chunked(data, bytes(24))
+    assert decrypted(PATH, parts, KEY, HEADING.written(), len(data)).data == data
+    with pytest.raises(FileError, match="cut or changed"):
+        decrypted(PATH, [parts[int(number)] for number in order], KEY, HEADING.written(), 4 * CHUNK)
+
+
 def test_a_stored_file_still_opens():
     assert sealed_in(PATH, base64.b64decode(STORED)).opened(KEY).data == b"rows"
 
@@ -76,10 +98,13 @@ def test_the_key_of_a_heading_never_changes():
     assert sealed(b"rows").endswith(hashlib.sha256(b"rows").digest() + (4).to_bytes(8))
 
 
-@pytest.mark.parametrize("size", [0, 1, 16_384, PART_BYTES, PART_BYTES + 1])
-def test_a_file_opens_as_it_was_written(size):
+@pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, PART_BYTES, PART_BYTES + 1, 257 * CHUNK])
+def test_a_file_has_the_specified_ciphertext_and_opens(size):
     data = Random(size).randbytes(size)
-    assert sealed_in(PATH, sealed(data)).opened(KEY).data == data
+    file = sealed(data)
+    ciphertext = file[len(HEADING.written()) : -40]
+    assert ciphertext == b"".join(chunked(data, salt=ciphertext[:24]))
+    assert sealed_in(PATH, file).opened(KEY).data == data
 
 
 def test_no_changed_file_opens():
