@@ -23,6 +23,8 @@ from alliances import (
 )
 from comity.node.client import NodeError
 from comity.node.client.forms import VerificationForm
+from comity.protocol.deciding.vouchers import VOUCHED
+from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
 from studies import BASE, backup, eventually, policy, restore
 
@@ -75,8 +77,9 @@ def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
     assert {
         row["asset"]: row["vouched_by"].rpartition(": ")[2] for row in rows if row["decision"]
     } == dict.fromkeys((*alliance.inputs, "institute.example/pooled"), "north0.example north1.example")
-    (word,) = north.members[1].records("north", "observation")[-1:]
-    assert word.header.outcome == "observed"
+    observations = north.members[1].records("north", "observation")
+    words = [record.header for record in observations if decode_body(record).claim == VOUCHED]
+    assert {word.outcome for word in words if word.member == "north1.example"} == {"observed"}
     north.members[1].comity("audit", "--out", tmp_path / "of-the-region")
     for member, is_told in zip(north.members, (False, True), strict=True):
         said = member.says("uses", "north1.example/secret_released", "--made", "--coalition", "north")

@@ -268,13 +268,13 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     work, ci = Checkout(here.place / "work", "released"), Holder.new(north, "automation")
     for coalition in ("study", "home"):
         ci.issue("--class", "officer", "--action", "approve", "--asset", "**", "--coalition", coalition)
-    forge = ("released", "--revision", "abc1234", "--forge-author", "Ada Byron", "--forge-reviewer")
-    assert "differs from the authors" in work.refusal(ci, *forge, "ada byron")
+    forge = ("released", "--revision", "abc1234", "--forge-author", "Augusta Byron", "--forge-reviewer")
+    assert "differs from the authors" in work.refusal(ci, *forge, "augusta byron")
     assert "only say what a forge recorded" in work.refusal(ci, "released")
     signed = work.sign(ci, "review", *forge, "Bo Diddley")["statements"]
     assert len(signed) == 2
     assert not any(
-        b"Ada" in each.encoded() or b"Diddley" in each.encoded()
+        b"Augusta" in each.encoded() or b"Diddley" in each.encoded()
         for each in north.records("home", "observation")
     )
     north.work(work.run(north))

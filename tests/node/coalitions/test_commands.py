@@ -262,7 +262,10 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
 def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     north, institute = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
     north.make("secret_patients")
-    answer = north.step("released", "secret_patients", wait_s=0.3)
+    form = north.form("released", "secret_patients", wait_s=0.0)
+    north.bridge.submit_step(form)
+    eventually(lambda: north.records("study", "permit"))
+    answer = north.bridge.submit_step(form)
     assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
     assert "== study ==\nThis coalition has no record" in north.says("why", answer.intent[:16])
     (seen,) = eventually(institute.reader().intents)

@@ -116,7 +116,12 @@ def test_trust_does_not_step_down_at_the_border(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
     north.comity("transition", "publish", "--type", "trust", "--asset", "released", "--coalition", "home")
-    answer = north.step("released", "secret_patients", context=None, wait_s=0.3)
+    intent = north.step("released", "secret_patients", context=None, wait_s=0.0).intent
+    for name in ("home", "study"):
+        eventually(
+            lambda name=name: "asking" not in {row["standing"] for row in north.reader(name).intents()}
+        )
+    answer = north.bridge.step(intent)
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("defer", ["trust_slope"])
 
 

@@ -213,7 +213,7 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     with pytest.raises(NodeError, match="speaks against"):
         north.work(north.bridge.step(intent))
     assert suspended.call("assets")["code"] == "agent_suspended"
-    eventually(lambda: north.records("home", "observation")[0].header.outcome == "failed")
+    eventually(lambda: "failed" in {record.header.outcome for record in north.records("home", "observation")})
     assert north.step("summary", "released").outcome == "refuse"
 
     here.restart(north)

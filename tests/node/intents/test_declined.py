@@ -16,6 +16,7 @@ from comity.protocol.writing.envelope import SignedRecord
 from command_line import Said, comity
 from houses import DEADLINE_S, RunningHouse
 from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
+from waiting import Wait
 from world import NORTH, SOUTH
 
 REASON = 'no birth dates, "please" \u05d0\u3164'
@@ -57,7 +58,9 @@ async def test_whoever_asked_is_told_who_declined_and_why(place: Path) -> None:
         north, south = houses[NORTH], houses[SOUTH]
         asked = await ask_for_pooled(north)
         officer = await approver(south, place, "one")
-        before = await intent(north, asked.intent)
+        wait = Wait(DEADLINE_S)
+        while (before := await intent(north, asked.intent))["votes"].get(SOUTH) != "defer":
+            await wait.let_run(before)
         said = (
             await run(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")
         ).json

@@ -75,7 +75,9 @@ def test_the_records_tell_nothing_of_the_table(members, pooled):
     assert {made.metering.duration_ms for made in versions} == {0}
     shared = b"".join(record.encoded() for record in records)
     assert [
-        word for word in (b"secret_note", b"zq-", b"burns", b".csv", b"_extracts") if word in shared
+        word
+        for word in (b"secret_note", b"zq-east", b"zq-icu", b"burns", b".csv", b"_extracts")
+        if word in shared
     ] == []
     assert b"burns" not in pooled[2].read_bytes()
 
@@ -279,7 +281,7 @@ def test_a_decline_stands(members):
     institute.comity("pool", sql, status=WAITS)
     assert f"let only {INSTITUTE} ask" in south.says("pool", sql, status=1)
     with pytest.MonkeyPatch.context() as other_client:
-        other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq")
+        other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq-reason")
         decline = ("release", "decline", asked(north, "checked")["answer_asset"], "--yes", *officer(north))
         assert "would read this reason" in north.says(*decline, status=1)
     north.comity(
@@ -287,14 +289,14 @@ def test_a_decline_stands(members):
         "decline",
         asked(north, "checked")["answer_asset"],
         "--reason",
-        "zq",
+        "zq-reason",
         "--yes",
         *officer(north),
     )
     visits(east=50).to_csv(file, index=False)
     offer(north, institute, "checked", file)
     told = institute.says("pool", sql, status=WAITS)
-    assert (f"{NORTH} has declined" in told, "zq" in told) == (True, False)
+    assert (f"{NORTH} has declined" in told, "zq-reason" in told) == (True, False)
     bodies = map(decode_body, north.records("study", "observation"))
     reasons = [body.parameters["reason"] for body in bodies if body.claim == "copy_declined"]
     assert reasons == ["no reason is given"]
