@@ -33,7 +33,6 @@ no_check_has_failed         -    +     -    -       -           -      -    -   
 is_not_out_of_date          -    -     -    -       -           -      -    -       -       -        -     -      -           -
 rules_withhold_no_more      +    +     -    +       -           +      -    -       +       -        +     +      -           -
 applied_lists_are_current   +    +     -    +       -           -      -    -       -       +        +     +      -           -
-named_lists_are_current     +    +     -    +       -           -      -    -       -       +        +     +      -           -
 is_sealed_if_it_must_be     +    +     -    +       +           +      +    +       +       +        +     +      -           +
 result_is_not_declined      +    +     +    +       +           +      +    +       +       +        +     +      -           -
 result_is_current           +    +     +    +       +           +      -    -       +       +        +     +      -           +
@@ -75,7 +74,9 @@ def clinic():
 
 def test_each_condition_and_each_use_has_its_cells():
     # This clinic has no answers. tests/node/pooling tries that condition.
-    assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == {"answer_is_for_its_asker"}
+    # The scene `applied_lists_are_current` makes both conditions on lists false.
+    without_scene = {"answer_is_for_its_asker", "named_lists_are_current"}
+    assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == without_scene
     assert set(get_args(Use)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
 
@@ -151,9 +152,6 @@ def applied_lists_are_current(clinic):
     yield
     clinic.north.comity("observe", "end", "people")
     clinic.withdraw()
-
-
-named_lists_are_current = applied_lists_are_current
 
 
 def is_sealed_if_it_must_be(clinic):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from comity.steps.evidence.checkout import sources_in
 from command_line import comity
 from older_stores import sql
 from organizations import DIGEST
-from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on, policy
+from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on, policy, restore
 
 NEEDS = '@mode("defer") @reason("code_not_reviewed") @needs("code_review{}")'
 AT_HOME = on(
@@ -207,12 +206,8 @@ def a_preview_waits(north, work, ann) -> None:
 
 
 def after_a_restore(here, north, work, backup) -> None:
-    north.stop()
-    key = (north.home / "keys/organization.pem").replace(here.place / "organization.pem")
-    shutil.rmtree(north.home)
-    comity("node", "restore", backup, north.home, "--organization-key", key)
+    restore(here, north, backup)
     restored = now()
-    here.start(north)
     north.comity("node", "restore", "--confirm")
     assert "it is from before a restore" in wanted(work.run(north))
     eventually(lambda: now() > restored)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -12,7 +10,6 @@ from alliances import Alliance, Region
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.coalition import founding
 from comity.node.subjects.subject_client import permit_values, send_index
 from comity.node.subjects.subject_index import Subjects
 from comity.protocol.deciding.editions import Edition
@@ -29,11 +26,11 @@ from studies import (
     backup,
     clinic_and_institute,
     eventually,
+    founding_in,
     on,
     policy,
     prune,
     restore,
-    studies,
 )
 
 RELEASED, POOLED = f"{NORTH}/released", f"{INSTITUTE}/pooled"
@@ -44,12 +41,6 @@ def rule(code: str = "without_listed", days: int | None = 0, asset: str = "relea
     return on(
         asset, f'@mode("restrict") @reason("consent") @obliges("{code}(column=id, list=people{period})")'
     )
-
-
-@pytest.fixture
-def here() -> Iterator[Studies]:
-    with studies() as running:
-        yield running
 
 
 def record(
@@ -210,13 +201,10 @@ def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: Studies)
     eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
 
 
-def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(
-    here: Studies, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: Studies) -> None:
     north, institute = alone(here, rule() + rule(asset="cohort")), here.member(INSTITUTE)
-    for name in ("engine_id", "vectors_digest"):
-        monkeypatch.setattr(founding, name, partial(getattr(founding, name), Edition.THIRD))
-    here.found("study", [north, institute], IN_STUDY)
+    with founding_in(Edition.THIRD):
+        here.found("study", [north, institute], IN_STUDY)
     record(north, "people", people="a")
     record(north, "cohort")
     permitted = north.step([OutputForm("released", columns=["id"])])

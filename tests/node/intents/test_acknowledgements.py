@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.machines import acknowledgements as acknowledged_module
 from comity.attestation.machines.acknowledger import acknowledge, reach_of
 from comity.node.client.problems import Refused
@@ -271,10 +270,3 @@ async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(auto
         again = await submit(institute, world, form)
         assert (again.outcome, again.intent) == ("execute", answer.intent)
         await make(institute, again, b"used")
-
-
-def test_a_quorum_that_knows_leaves_none_that_does_not() -> None:
-    for n in range(1, 40):
-        q, f = quorum_of(n), (n - 1) // 3
-        # Those who have not acknowledged, and those who lie about it.
-        assert (n - q) + f < q

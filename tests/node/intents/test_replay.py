@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from api_calls import equip, make, released, step, submit, submit_record
-from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.client import (
     ActuationForm,
     NodeClient,
@@ -32,7 +32,6 @@ from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, street
 from world import NORTH, SOUTH
@@ -239,20 +238,18 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 # What people sign
 
 
-async def with_person(north: RunningHouse, subject: str, wish: Wish) -> tuple[Path, str]:
-    path = north.home.path / f"{subject.rpartition('/')[2]}.pem"
+async def with_person(north: RunningHouse, wish: Wish) -> Author:
+    path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = issued(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
     await submit_record(north, credential)
-    return path, credential.id.hex()
+    return hand_of(north.home).holder(path, credential)
 
 
 async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
     async with two(place) as (north, _):
         wish = Wish("operator/ana", "person", ("data-steward",), assets=("**",))
-        path, credential = await with_person(north, wish.subject, wish)
-        record = (await north.ask(lambda client: client.record(credential), "reader"))["record"]
-        holder = hand_of(north.home).holder(path, decode_record(base64.b64decode(record)))
+        holder = await with_person(north, wish)
 
         def signed(for_run: str, assets: str) -> str:
             words = TicketWords(run=for_run, job="study", assets=(assets,))
@@ -278,9 +275,7 @@ async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
     """One that names no run is for the first that comes with it, whatever its id."""
     async with two(place) as (north, _):
         wish = Wish("operator/ana", "person", ("data-steward",), assets=("**",))
-        path, credential = await with_person(north, wish.subject, wish)
-        record = (await north.ask(lambda client: client.record(credential), "reader"))["record"]
-        holder = hand_of(north.home).holder(path, decode_record(base64.b64decode(record)))
+        holder = await with_person(north, wish)
         ticket = launch_ticket(holder, TicketWords(run="", job="study", assets=("plain/**",)))
         text = base64.b64encode(ticket.encoded()).decode()
 
@@ -385,9 +380,7 @@ async def test_an_approval_of_another_intent(place: Path) -> None:
             actions=("approve",),
             assets=("*/pooled",),
         )
-        path, credential = await with_person(south, wish.subject, wish)
-        record = (await south.ask(lambda client: client.record(credential), "reader"))["record"]
-        officer = hand_of(south.home).holder(path, decode_record(base64.b64decode(record)))
+        officer = await with_person(south, wish)
 
         async def waits(run: str) -> StepAnswer:
             form = step("pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=0.5)
