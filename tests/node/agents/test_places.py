@@ -14,6 +14,7 @@ from agents import INSTRUCTION, PATIENTS, POLICY, RULES, agent, configure, offic
 from browser import browsers
 from comity.node.home.data_keys import derived_key
 from comity.node.home.home import Home
+from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
 from houses import environment
 from organizations import free_ports
@@ -76,23 +77,11 @@ def test_versions_are_found_in_every_kind_of_place() -> None:
         )
         (here.place / "import.toml").write_text(INTENT)
         written = """printf 'zip,n,x\\n007,1,1.5\\n10,,2\\n' > "$COMITY_OUTPUT_OUT" """
-        subprocess.run(
-            [
-                sys.executable,
-                "-m",
-                "comity.node.cli",
-                "exec",
-                "--intent",
-                here.place / "import.toml",
-                "--",
-                "sh",
-                "-c",
-                written,
-            ],
-            env=environment(COMITY_HOME=str(member.home)),
-            check=True,
-            capture_output=True,
-        )
+        words = ["exec", "--intent", str(here.place / "import.toml"), "--", "sh", "-c", written]
+        variables = environment(COMITY_HOME=str(member.home))
+        with ComityProcess(words, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE) as process:
+            printed = process.communicate()
+        assert process.returncode == 0, printed
         one = agent(member)
 
         def totals(*data: str) -> dict[str, object]:

@@ -46,7 +46,8 @@ def clinic() -> Iterator[Clinic]:
         reads = [
             word for name in ("patients", "raw/**", "salaries", "drafts/**") for word in ("--read", name)
         ]
-        yield Clinic(here, member, agent(member, *reads, "--asset", "drafts/**"), officer(member))
+        makes = ("--asset", "drafts/**", "--asset", "notes")
+        yield Clinic(here, member, agent(member, *reads, *makes), officer(member))
 
 
 def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
@@ -101,7 +102,7 @@ def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     ]
     assert (tables["patients"]["classes"], tables["patients"]["owners"]) == (["health"], ["clinic.example"])
     assert 0 <= tables["patients"]["age_s"] < 600
-    assert (tables["salaries"]["outcome"], listed["may_make"]) == ("defer", ["drafts/**"])
+    assert (tables["salaries"]["outcome"], listed["may_make"]) == ("defer", ["drafts/**", "notes"])
     origins = clinic.agent.call("lineage", asset="drafts/wards")
     assert [(each["asset"], each["inputs"]) for each in origins["assets"]] == [
         ("drafts/wards", ["patients"]),
@@ -273,9 +274,7 @@ def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -
 
 
 def test_a_made_column_shows_its_classes(clinic: Clinic) -> None:
-    said = agent(clinic.member, "--read", "patients", "--asset", "notes").call(
-        "make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes"
-    )
+    said = clinic.agent.call("make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes")
     assert [each["classes"] for each in said["columns"]] == [[], ["sensitive"]], said
 
 

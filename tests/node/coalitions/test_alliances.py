@@ -32,7 +32,7 @@ from studies import BASE, backup, eventually, policy, restore
 @pytest.mark.slow
 def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
     with real_studies() as here:
-        north, south = Region.founded(here, "north"), Region.founded(here, "south")
+        north, south = Region.founded(here, "north", 2), Region.founded(here, "south")
         alliance = Alliance.founded(here, north, south, later=True)
         institute = alliance.institute
         for region in (north, south):

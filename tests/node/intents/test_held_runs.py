@@ -175,11 +175,9 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: 
         await launch(house, "run-1", unit("pooled"))
         why = partial(comity, "why", "run-1", "--home", house.home.path)
         assert "with the code" not in (await trio.to_thread.run_sync(why)).output
-        ((asked,), status) = await waiting(house), partial(house.ask, NodeClient.status, "reader")
-        with trio.fail_after(DEADLINE_S):
-            # Records tell seconds apart, and nobody deploys within one.
-            while (await status())["now"] == asked["at"]:
-                pass
+        (asked,) = await waiting(house)
+        # Records tell seconds apart, and nobody deploys within one.
+        await house.until(lambda status: status["now"] > asked["at"])
         await launch(house, "run-1", unit("pooled"), code=sha256(b"deployed").hex())
         text = (await trio.to_thread.run_sync(why)).output
         assert f"asked with the code {before}\n" in text

@@ -428,11 +428,14 @@ def test_the_last_command_for_an_asset_counts() -> None:
     patterns = (EVERYTHING, "a/**", "a/*", "a/x/*", "*/x/y", "a/*/y", "a/x/y")
     assets = ("a/x", "a/x/y", "a/x/z", "a/w/y", "b/x/y", "b/x")
     commands = [(pattern, is_start) for pattern in patterns for is_start in (True, False)]
-    for given in itertools.product(commands, repeat=4):
-        observed = Observed()
-        for pattern, is_start in given:
-            observed = observed.start(pattern) if is_start else observed.end(pattern)
-        for asset in assets:
-            last = next((s for pattern, s in reversed(given) if pattern_matches(pattern, asset)), False)
-            assert observed.covers(asset) == last, (given, asset)
-        assert not observed.patterns or not observed.patterns[0].startswith("!")
+    # All sequences of up to four commands. Sequences that lead to the same patterns go on as one.
+    states = {Observed()}
+    assert not any(map(Observed().covers, assets))
+    for _ in range(4):
+        for before, (pattern, is_start) in itertools.product(tuple(states), commands):
+            observed = before.start(pattern) if is_start else before.end(pattern)
+            for asset in assets:
+                expected = is_start if pattern_matches(pattern, asset) else before.covers(asset)
+                assert observed.covers(asset) == expected, (before, pattern, is_start, asset)
+            assert not observed.patterns or not observed.patterns[0].startswith("!")
+            states.add(observed)
