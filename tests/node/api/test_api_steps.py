@@ -184,6 +184,7 @@ async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) 
 
 async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent: str) -> None:
     """What waits is listed with what to do, and a person's own key at another organization approves it."""
+    await author.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
     (row,) = await author.ask(lambda client: client.waiting(), "reader")
     assert row["intent"] == intent
     assert row["needs"][0]["parameters"] == {"class": "data-protection-officer"}

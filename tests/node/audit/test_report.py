@@ -122,9 +122,8 @@ async def test_conditions_names_and_templates(place: Path) -> None:
             assert brief(folder) == expected, words
             comity("verify", folder)
         unnamed, _ = await m.audit("--no-bundles")
-        assert not any(
-            b"anna" in each.read_bytes() or b"Ada" in each.read_bytes() for each in unnamed.rglob("*.*")
-        )
+        # Bare letters would also match the Base64 of keys and signatures.
+        assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
         assert comity("verify", unnamed, "--json").json["rows_unproved"] == 14
         named, _ = await m.audit("--names", "--template", "hipaa")
         page = (named / "report.html").read_text()

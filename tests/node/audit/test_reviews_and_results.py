@@ -106,7 +106,7 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert rows["copied", versions[1]]["approved_by"] == [person]
     assert {("result_waits", each) for each in versions} <= rows.keys()
     assert f"Code reviewed by {person}." in (named / "report.html").read_text()
-    for name in (b"person/anna", b"person/ben", b"cleo", b"too small"):
+    for name in (b"person/anna", b"person/ben", b"person/cleo", b"too small"):
         assert not any(name in each.read_bytes() for each in unnamed.rglob("*.*"))
     checked = comity("verify", named, "--json").json
     assert (checked["rows"], checked["rows_unproved"], checked["reworded"]) == (len(rows), 0, [])

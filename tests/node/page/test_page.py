@@ -16,12 +16,14 @@ from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartForm
 from comity.node.home.keystore import create_key
+from comity.node.page.sessions import HOUR_S, HOURS, Sessions
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
 from command_line import comity
-from houses import RunningHouse, found, hand_of, inhabited
+from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
 from log_proofs import proof_against, stored
+from manual_clock import ManualClock
 from page_visits import (
     OFFICER,
     approve,
@@ -38,6 +40,7 @@ from page_visits import (
     pooled,
     with_page,
 )
+from waiting import Wait
 from world import NORTH, RULES, SOUTH, policy_body
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -154,6 +157,8 @@ async def test_the_own_intent_is_offered_to_nobody(place: Path, at: Browsers) ->
             ticket = launch_ticket(holder, TicketWords("run-1", "study", ("pooled",)))
             form = pooled(inputs=[], ticket=_base64(ticket.encoded()))
             asked = await submit(north, form)
+            await north.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
+            asked = await north.ask(lambda client: client.step(asked.intent))
             assert [need.code for need in asked.needs] == ["approval"], asked
             await enter(screen, north)
 
@@ -270,8 +275,11 @@ async def test_an_approval_is_withdrawn_before_it_was_needed(place: Path, at: Br
             held = await issue(south, place, public, classes=("data-steward",), subject="operator/2")
             await _approve(south, place / "steward.pem", held, asked.intent)
             said = await north.ask(lambda client: client.step(asked.intent, 2.0))
+            wait = Wait(DEADLINE_S)
+            while [need.parameters.get("class") for need in said.needs] != [OFFICER]:
+                await wait.let_run(said)
+                said = await north.ask(lambda client: client.step(asked.intent))
             assert said.outcome == "defer"
-            assert [need.parameters["class"] for need in said.needs] == [OFFICER]
 
 
 async def _approve(house: RunningHouse, key: Path, held: Any, intent: str, **changes: Any) -> Any:
@@ -502,10 +510,14 @@ async def test_a_page_without_tls_says_where_it_is_safe(place: Path, at: Browser
 
 
 async def test_a_session_ends_and_says_so(place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.page.sessions.HOUR_S", 0.25)
+    clock, init = ManualClock(0), Sessions.__init__
+    monkeypatch.setattr(Sessions, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
+    monkeypatch.setattr("comity.node.page.events.BEAT_S", 0.2)
     with at.screen() as screen:
         async with pair(place) as houses:
             await enter(screen, houses[SOUTH])
+            await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
+            clock.advance(HOURS * HOUR_S)
             await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
             assert "comity page" in await screen.do(text_of("main"))
             assert await screen.do(lambda page: page.locator("nav").is_hidden())

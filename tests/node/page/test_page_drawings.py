@@ -194,6 +194,8 @@ async def test_decisions_are_charted_by_day(place: Path, at: Browsers) -> None:
 
             said = await screen.do(look)
             assert "Requests of the last 90 days: 2 allowed, 1 allowed in part, 1 refused." in said
-            assert said.splitlines()[-1].split("\t")[1:] == ["2", "1", "1"]
+            # Midnight may pass between the steps.
+            _, *days = (line.split("\t")[1:] for line in said.splitlines() if line.count("\t") == 3)
+            assert [sum(map(int, column)) for column in zip(*days, strict=True)] == [2, 1, 1]
             assert "still counting" not in said
             assert screen.errors == []

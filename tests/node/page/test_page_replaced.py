@@ -13,7 +13,9 @@ from audited import run
 from browser import Browsers
 from comity.node.home.keystore import create_key
 from comity.protocol.writing.identifiers import sha256
+from houses import DEADLINE_S
 from page_visits import CONTEXT, approve, ask_for_pooled, enter, issue, look_at, officer, pair, pooled
+from waiting import Wait
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -35,6 +37,9 @@ async def test_a_replaced_request_names_the_one_that_counts(place: Path, at: Bro
                 said = await north.ask(lambda client: client.intent(intent), "reader")
                 return said["standing"], said["replaced_by"], said["outdated"]
 
+            wait = Wait(DEADLINE_S)
+            while "asking" in [(await shown(answer.intent))[0] for answer in (other_run, second)]:
+                await wait.let_run()
             assert await shown(first.intent) == ("withdrawn", second.intent, False)
             assert await shown(other_run.intent) == await shown(second.intent) == ("deferred", "", False)
             await enter(screen, south)

@@ -30,6 +30,7 @@ from comity.protocol.exchange.frames import (
 )
 from houses import RunningHouse, found, inhabited, street
 from metrics_read import Series, http_get, parsed, scraped
+from ports import free_ports
 from waiting import Wait
 from world import NORTH, SOUTH
 
@@ -169,20 +170,13 @@ def set_port(home: Home, where: str) -> None:
     home.config.write_text(text)
 
 
-def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        port: int = taken.getsockname()[1]
-    return port
-
-
 def request(path: str = "/metrics", method: str = "GET", host: str = "127.0.0.1:9464") -> str:
     return f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
 
 
 async def test_a_port_of_the_loopback_serves_the_metrics_and_nothing_else(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
-    port = free_port()
+    (port,) = free_ports(1)
     set_port(home, f"127.0.0.1:{port}")
     async with street() as here:
         await here.start(home)
