@@ -557,7 +557,7 @@ async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) ->
             assert [each for each in screen.errors if "status of 401" not in each] == []
 
 
-async def test_a_link_works_once(place: Path, at: Browsers) -> None:
+async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Browsers) -> None:
     with at.screen() as first, at.screen() as second:
         async with pair(place) as houses:
             made = await houses[SOUTH].ask(lambda client: client.page_link(), "reader")
@@ -565,26 +565,15 @@ async def test_a_link_works_once(place: Path, at: Browsers) -> None:
             await first.do(lambda page: page.locator("h1", has_text="Overview").wait_for())
             # The code is no more in the address, nor in the history.
             assert await first.do(lambda page: page.evaluate("location.href.includes('code')")) is False
+            tab = await first.tab()
+            await first.at(tab, lambda page: page.goto(made["link"]))
+            await first.at(tab, lambda page: page.locator("h1", has_text="Overview").wait_for())
+            await first.do(lambda page: go(page, "Your key"))
             await second.do(lambda page: page.goto(made["link"]))
             await second.do(lambda page: page.locator("#status", has_text="used already").wait_for())
             assert await second.do(lambda page: page.locator("nav").is_hidden())
             # A new link is opened in the same tab.
             await enter(second, houses[SOUTH])
-
-
-async def test_a_used_link_ends_no_session(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            made = await houses[SOUTH].ask(lambda client: client.page_link(), "operator")
-            second = await screen.tab()
-
-            def follow(page: Page) -> None:
-                page.goto(made["link"])
-                page.locator("h1", has_text="Overview").wait_for()
-
-            await screen.do(follow)
-            await screen.at(second, follow)
-            await screen.do(lambda page: go(page, "Your key"))
 
 
 async def test_the_end_of_a_session_leaves_a_newer_one(

@@ -34,7 +34,7 @@ from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.node.signing.credentials import revoked
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, union
-from houses import RunningHouse, hand_of
+from houses import hand_of
 from page_visits import (
     approve,
     ask_for_pooled,
@@ -55,10 +55,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 def text_of(selector: str) -> Any:
     return lambda page: page.locator(selector).inner_text()
-
-
-async def decided(house: RunningHouse, intent: str) -> Any:
-    return await house.ask(lambda client: client.step(intent, 10.0))
 
 
 HOSTILE = '<img src=x onerror="document.title=1"><script>alert(1)</script>'

@@ -6,19 +6,13 @@ import time
 from pathlib import Path
 
 import pytest
-import trio
 
 from api_calls import equip, make, solo, step, submit
+from audited import run
 from comity import __version__
 from comity.node.client import NotFoundError
-from command_line import Said, comity
-from houses import RunningHouse, found, street
+from houses import found, street
 from world import NORTH, SOUTH
-
-
-async def run(house: RunningHouse, *words: object, status: int = 0) -> Said:
-    """A command at a node's home, beside this thread, in which the node runs."""
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
 
 
 async def test_the_command_shows_the_working(place: Path) -> None:
