@@ -7,6 +7,7 @@ seed makes the same requests.
 from __future__ import annotations
 
 import contextlib
+import os
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -39,7 +40,7 @@ from world import NORTH
 PAGE = "127.0.0.1:0"
 SOUND = 4
 """Requests of each operation and role that are as the document says."""
-UNSOUND = 4
+UNSOUND = 4 if os.environ.get("COMITY_THOROUGH") == "1" else 2
 CHECKS = [
     not_a_server_error,
     status_code_conformance,

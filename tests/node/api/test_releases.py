@@ -20,7 +20,8 @@ from comity.node.signing.hand import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
 from command_line import comity
-from houses import RunningHouse, found, hand_of, inhabited
+from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
+from waiting import Wait
 from world import INSTITUTE, NORTH, SOUTH, policy_body
 
 OFFICER = "data-protection-officer"
@@ -145,9 +146,9 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
 
         async def until(member: str, wanted: list[tuple[str, Any]]) -> None:
             """Ask until the clinic's word has arrived."""
-            with trio.fail_after(10):
-                while await lacks(member) != wanted:
-                    continue
+            wait = Wait(DEADLINE_S)
+            while await lacks(member) != wanted:
+                await wait.let_run()
 
         both = [("copy_not_approved", SOUTH), ("copy_not_agreed", SOUTH)]
         assert await lacks(SOUTH) == both

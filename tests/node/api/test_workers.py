@@ -253,8 +253,9 @@ class Records:
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", ["before", "after", "within"])
 async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
-    place: Path, cut: Cut
+    place: Path, cut: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("comity.steps.node_access.patient_client.PAUSE_S", 0.02)
     async with serving(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
         with proxy.running() as access:

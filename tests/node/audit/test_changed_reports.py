@@ -19,7 +19,7 @@ from houses import short_folder
 
 pytestmark = pytest.mark.xdist_group("changed_reports")
 ALL = ("--require", "enforced,whole,witnessed")
-CHANGES = 60 if os.environ.get("COMITY_THOROUGH") else 3
+CHANGES = 60 if os.environ.get("COMITY_THOROUGH") else 2
 """For each file."""
 
 

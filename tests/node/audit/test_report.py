@@ -97,6 +97,10 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
 @pytest.mark.slow
 async def test_conditions_names_and_templates(place: Path) -> None:
     async with month(place) as m:
+        named, _ = await m.audit("--names", "--template", "hipaa")
+        # Each report of a running node waits for the end of its second.
+        for house in (m.north, m.south):
+            await house.end()
         for words, expected in (
             (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
             (("--class", "health", "--outcome", "execute"), [("patients", "execute"), ("pooled", "execute")]),
@@ -125,7 +129,6 @@ async def test_conditions_names_and_templates(place: Path) -> None:
         # Bare letters would also match the Base64 of keys and signatures.
         assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
         assert comity("verify", unnamed, "--json").json["rows_unproved"] == 14
-        named, _ = await m.audit("--names", "--template", "hipaa")
         page = (named / "report.html").read_text()
         assert "person/anna" in page
         assert "&lt;script&gt;no" in page

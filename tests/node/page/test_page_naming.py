@@ -75,7 +75,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place: Path, a
         async with inhabited(homes) as houses:
             north = houses[NORTH]
             await equip(north)
-            (held,) = (await launch(north)).steps
+            (held,) = (await launch(north, wait_s=0.3)).steps
             assert (held.outcome, [need.code for need in held.needs]) == ("defer", ["launch_ticket"])
             assert (await standing(north)).standing == "waits"
 

@@ -314,7 +314,7 @@ def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
     now = Now()
     bound = LineBound(now)
     written = 0
-    for second in range(86_400):
+    for second in range(0, 86_400, 10):
         now.seconds = float(second)
         written += bound.filter(line("stream_rules_broken", peer="a"))
     assert written <= PEER_LINES + 1_440

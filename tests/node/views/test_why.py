@@ -27,7 +27,6 @@ from comity.node.client import (
     TermForm,
     VerificationForm,
 )
-from comity.node.core.core import REFUSALS_MAX
 from comity.node.messages.sentences import TO_RECOGNISE
 from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
@@ -95,16 +94,21 @@ async def test_an_asset_is_explained_by_its_part_of_a_decision(place: Path) -> N
         assert "forbidden_class" not in permitted
 
 
-async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(place: Path) -> None:
+async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept = 5
+    monkeypatch.setattr("comity.node.core.core.REFUSALS_MAX", kept)
+
     def refusal(number: int) -> RefusalForm:
         return RefusalForm(f"run-{number}", "released", ["released"], f"sentence {number}", ["not_a_table"])
 
     async with solo(place) as house:
-        for number in range(REFUSALS_MAX + 3):
+        for number in range(kept + 3):
             await house.ask(partial(NodeClient.refused, form=refusal(number)))
         await told(house, "run-0", status=1)
         said = await told(house, "released")
-        newest = REFUSALS_MAX + 2
+        newest = kept + 2
         assert [each["message"] for each in said["refused"]] == [f"sentence {newest - n}" for n in range(3)]
         assert "not_a_table" in said["codes"]
         text = (await asked(house, f"run-{newest}")).output
@@ -314,7 +318,8 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: 
 
 
 @pytest.mark.slow
-async def test_without_a_quorum_it_says_who_is_silent(place: Path) -> None:
+async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.attestation.machines.records_for_ask.VOTES_WAIT_S", 1.0)
     async with inhabited(found(place, (NORTH, SOUTH)), NORTH) as houses:
         house = houses[NORTH]
         await equip(house)
