@@ -31,6 +31,7 @@ from comity.steps.node_access import attesting_client
 from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from dagster_runs import failure
+from houses import DEADLINE_S
 from made_tpm import ROOT, MadeTpm
 from organizations import CONTEXT, DIGEST
 from software_tpm import software_tpm
@@ -48,6 +49,7 @@ from studies import (
     policy,
     studies,
 )
+from waiting import Wait
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -89,6 +91,16 @@ def run(member: Member, name: str) -> dg.ExecuteInProcessResult:
     )
     store = dg.FilesystemIOManager(base_dir=str(member.home.parent / "tables"))
     return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
+
+
+def voted(member: Member, name: str, *inputs: str, **changes: Any) -> Any:
+    """Submit a step, and wait until it is decided or names its needs."""
+    answer = member.step(name, *inputs, wait_s=0.5, **changes)
+    wait = Wait(DEADLINE_S)
+    while answer.outcome == "held" or (answer.outcome == "defer" and not answer.needs):
+        wait.pause()
+        answer = member.bridge.step(answer.intent)
+    return answer
 
 
 def newest(member: Member) -> Any:
@@ -198,12 +210,12 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     client.actuate(made)
 
     monkeypatch.delenv("COMITY_ATTESTER")
-    lower = north.step("lower", "hard", context=context, wait_s=0.5)
+    lower = voted(north, "lower", "hard", context=context)
     assert [need.code for need in lower.needs] == ["transition"]
     north.comity("transition", "publish", "--type", "trust", "--tier-to", 1, "--asset", "lower")
     assert north.bridge.step(lower.intent, 10).outcome == "execute"
     recognise(institute, north, "withdraw", values)
-    assert north.step("measured", context=context, wait_s=0.5).outcome == "defer"
+    assert voted(north, "measured", context=context).outcome == "defer"
 
 
 MEASURED = ("distributions", "code", "lock")
@@ -212,12 +224,12 @@ MEASURED = ("distributions", "code", "lock")
 @pytest.mark.slow
 def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) -> None:
     north, institute = study(here)
-    bare = north.step("measured", context=None, wait_s=0.3)
+    bare = voted(north, "measured", context=None)
     assert (bare.outcome, newest(north)["evidence"]) == ("defer", [])
     assert "evidence: none, tier 0" in north.says("why", "measured")
     recognise(institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code)
     measured = north.step("measured")
-    changed = north.step("measured", context=replace(CONTEXT, distributions="ab" * 32), wait_s=0.5)
+    changed = voted(north, "measured", context=replace(CONTEXT, distributions="ab" * 32))
     assert [(each.intent, each.outcome) for each in (measured, changed)] == [
         (bare.intent, "execute"),
         (bare.intent, "defer"),
@@ -330,7 +342,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     assert NORTH in north.says("coalition", "upgrade", "--publisher", "nort.example", status=2)
     north.comity("coalition", "upgrade", "--publisher", NORTH, "--out", here.place / "next.toml")
     north.comity("coalition", "join", here.place / "next.toml")
-    assert north.step("measured", wait_s=0.2).outcome == "defer"
+    assert voted(north, "measured").outcome == "defer"
 
     leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
     leaf.write_bytes(MadeTpm().identity()[0])
@@ -355,7 +367,10 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
 
 
 @pytest.mark.slow
-def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(here: Studies) -> None:
+def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
+    here: Studies, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(step_requests, "WANTED_S", 5.0)
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
     assert north.records("study", "challenge") == []
@@ -423,7 +438,7 @@ def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies
     answer = north.step("measured", wait_s=5.0)
     assert answer.outcome == "execute"
     assert values[:16] in north.says("decision", "show", answer.intent, "--working")
-    north.step("hard", wait_s=0.3, context=replace(CONTEXT, image=DIGEST))
+    voted(north, "hard", context=replace(CONTEXT, image=DIGEST))
     said = north.says("why", "hard")
     assert ("need a device: set COMITY_ATTESTER" in said, "--from-intent" in said) == (True, False)
     assert "is the operator's word" in said

@@ -6,7 +6,8 @@ import json
 import tempfile
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import pytest
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.dagster_bridge.gate import dbt_models
 from comity.node.home.data_keys import derived_key
 from dagster_runs import materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
@@ -54,6 +56,7 @@ models:
 def project(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """The manifest of a project, and a function that connects to its database."""
     fork_dbt(monkeypatch)
+    monkeypatch.setattr(dbt_models, "mkdtemp", partial(tempfile.mkdtemp, dir=tmp_path))
     folder = tmp_path / "study"
     if request.param == "duckdb":
         yield write_project(folder, FILES), lambda: duckdb.connect(folder / "study.duckdb")
@@ -144,9 +147,14 @@ def require_no_trace(key: bytes, output: str, project: Path) -> None:
     files = [
         *project.glob("target/**/*"),
         *project.glob("logs/*"),
-        *Path(tempfile.gettempdir()).glob("comity-dbt-*/*"),
+        *project.parent.glob("comity-dbt-*/*"),
     ]
     assert any(each.name == "dbt.log" for each in files)
-    for text in (output.encode(), *(each.read_bytes() for each in files if each.is_file())):
+    contents = [output.encode()]
+    for file in files:
+        # The garbage collector may remove a folder of plans meanwhile.
+        with suppress(FileNotFoundError, IsADirectoryError):
+            contents.append(file.read_bytes())
+    for text in contents:
         for secret in (key, key.hex().encode(), b64encode(key), b"has asthma", b"1984-03-12", b"'01067'"):
             assert secret not in text

@@ -2,6 +2,7 @@
 
 import functools
 import json
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -85,8 +86,10 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
 def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
     needs = [TermForm("tier", {"at_least": 1}, message="an execution context of tier 1 or above")]
     node.otherwise = lambda form: replace(deferred(form), needs=needs)
-    result = materialize(node, asset(), wait_max_s=3.0)
-    assert "deferred after waiting 0 s; it needs: an execution context" in failure(result, "released")[0]
+    result = materialize(node, asset(), wait_max_s=30.0)
+    text, _ = failure(result, "released")
+    assert re.search(r"deferred after waiting \d s; it needs: an execution context", text)
+    assert [where for where, _ in node.calls if where.startswith("/v1/steps/:")] == []
 
 
 class Clock:

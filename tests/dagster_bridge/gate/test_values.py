@@ -208,7 +208,7 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         assert (
             "another key" in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
         )
-        handed.write_text(handed.read_text().replace(key.hex()[:4], "0000"))
+        handed.write_text(handed.read_text().replace(key.hex(), key[::-1].hex()))
         assert "was changed" in comity("key", "take", handed, "--home", south.path, status=2).errors
         write_backup(south, place / "backup")
         (place / "restored").mkdir()
