@@ -138,10 +138,7 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
     assert metadata["comity/outcome"] == "unavailable"
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
     assert materialized(result) == {}
-
-
-def test_a_node_that_is_down_is_tried_again_as_the_retry_policy_says(home: Path) -> None:
-    result = materialize(FakeNode(home), asset())
+    # Dagster tries again as the retry policy says.
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 3
 
 

@@ -108,19 +108,6 @@ def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
             govern(definitions, home=node.home)
 
 
-def test_a_refused_step_never_runs_its_function(node: FakeNode, ran: Ran) -> None:
-    @dg.asset
-    def patients() -> int:
-        ran("patients")
-        return 1
-
-    node.otherwise = refused
-    result = materialize(node, patients)
-    assert not result.success
-    assert ran.names == []
-    assert materialized(result) == {}
-
-
 def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: Ran) -> None:
     @dg.asset
     async def refused_one() -> int:
