@@ -12,6 +12,7 @@ import trio
 
 from api_calls import solo
 from comity.node.client import NodeClient
+from dagster_runs import NO_COMPUTE_LOGS
 
 MODULES_MAX = 161
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
@@ -48,8 +49,8 @@ sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "
 frozen = gc.get_freeze_count()
 
 
-def report():
-    with open("report.json", "w") as file:
+def report(name):
+    with open(f"{name}.json", "w") as file:
         records = [path for path in opened if path.endswith("RECORD")]
         touched_ns = max(os.stat(path).st_ctime_ns for path in module_files() if os.path.exists(path))
         json.dump(dict(modules=list(sys.modules), records=records, touched_ns=touched_ns, frozen=frozen), file)
@@ -57,28 +58,25 @@ def report():
 
 @dg.asset(key=["plain", "table"])
 def table():
-    atexit.register(report)
-    return VALUE
+    atexit.register(report, "table")
+    return __import__("pandas").DataFrame({"time": [1]})
+
+@dg.asset(key=["plain", "rows"])
+def rows():
+    atexit.register(report, "rows")
+    return [{"time": 1}]
 
 
-defs = govern(dg.Definitions([table]), purpose="survival_study")
+defs = govern(dg.Definitions([table, rows]), purpose="survival_study")
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("value", "unused"),
-    [
-        ('__import__("pandas").DataFrame({"time": [1]})', ()),
-        ('[{"time": 1}]', ("numpy", "pandas", "pyarrow")),
-    ],
-    ids=["table", "list"],
-)
-async def test_the_process_of_a_step_loads_little(place: Path, value: str, unused: tuple[str, ...]) -> None:
+async def test_the_process_of_a_step_loads_little(place: Path) -> None:
     project = place / "project"
     project.mkdir()
-    (project / "definitions.py").write_text(DEFINITIONS.replace("VALUE", value))
-    (project / "dagster.yaml").write_text("telemetry:\n  enabled: false\n")
+    (project / "definitions.py").write_text(DEFINITIONS)
+    (project / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
     async with solo(place) as house:
         done = await trio.run_process(
             [
@@ -99,10 +97,12 @@ async def test_the_process_of_a_step_loads_little(place: Path, value: str, unuse
         )
         intents = await trio.to_thread.run_sync(NodeClient.of_home(house.home.path, "reader").intents)
     assert done.returncode == 0, done.stderr.decode()
-    report = json.loads((project / "report.json").read_text())
-    assert len(intents) == 1, "the step was governed"
-    assert [name for name in (*NOT_NEEDED, *unused) if name in report["modules"]] == []
-    assert report["frozen"] > 0
-    assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX
-    # An installer of another test may link to the files of this environment. The step then rightly measures again.
-    assert report["records"] == [] or report["touched_ns"] > (project / "definitions.py").stat().st_ctime_ns
+    assert len(intents) == 2, "the steps were governed"
+    written_ns = (project / "definitions.py").stat().st_ctime_ns
+    for asset, unused in (("table", ()), ("rows", ("numpy", "pandas", "pyarrow"))):
+        report = json.loads((project / f"{asset}.json").read_text())
+        assert [name for name in (*NOT_NEEDED, *unused) if name in report["modules"]] == [], asset
+        assert report["frozen"] > 0, asset
+        assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX, asset
+        # An installer of another test may link to the files of this environment. The step then measures again.
+        assert report["records"] == [] or report["touched_ns"] > written_ns, asset

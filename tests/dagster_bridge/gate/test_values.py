@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import pickle
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -29,9 +28,10 @@ from comity.node.client.value_forms import key_id
 from comity.node.home.data_keys import derived_key, shared_key
 from comity.node.home.home import Home
 from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity_process import PIPE, ComityProcess
 from command_line import comity
 from dagster_runs import failure
-from houses import found, inhabited
+from houses import environment, found, inhabited
 from patient_values import after, before, texts, values_policy
 from world import NORTH, SOUTH
 
@@ -156,17 +156,11 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
         (place / "intent.toml").write_text(f'step = "x"\npurpose = "care"\n[outputs.out]\n{output}')
         program = "import os, shutil, sys; shutil.copy(sys.argv[1], os.environ['COMITY_OUTPUT_OUT'])"
         copy = (sys.executable, "-c", program, str(place / f"raw.{form}"))
-        words = (
-            Path(sys.executable).with_name("comity"),
-            "exec",
-            "--home",
-            home.path,
-            "--intent",
-            place / "intent.toml",
-        )
-        done = subprocess.run([*words, "--", *copy], capture_output=True, text=True, check=False)
-        assert done.returncode == status, done.stderr
-        return done.stderr
+        words = ["exec", "--home", str(home.path), "--intent", str(place / "intent.toml"), "--", *copy]
+        process = ComityProcess(words, environment(), stdout=PIPE, stderr=PIPE)
+        _, errors = process.communicate()
+        assert process.returncode == status, errors
+        return errors
 
     def test(home: Home) -> None:
         withdraw(home, place, 4)
