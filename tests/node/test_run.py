@@ -35,7 +35,6 @@ from comity.protocol.writing.envelope import SignedRecord
 from command_line import comity
 from houses import (
     DEADLINE_S,
-    DRAFTED,
     LocalTransport,
     RunningHouse,
     Street,
@@ -115,11 +114,13 @@ async def test_a_wrong_clock_is_said(place: Path, wrong: int) -> None:
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
 
-async def test_a_clock_before_the_epoch_is_said(place: Path) -> None:
+async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Within the hour that a certificate holds from, but before the epoch that all have signed."""
+    drafted = int(time.time()) - 120
+    monkeypatch.setattr("houses.DRAFTED", drafted)
     home = found(place, SOLO)[NORTH]
     with pytest.raises(ConfigError, match="before epoch 0 was signed"):
-        await begin(home, clock=ManualClock(DRAFTED - 60))
+        await begin(home, clock=ManualClock(drafted - 60))
 
 
 async def test_one_process_holds_a_store(place: Path) -> None:
@@ -201,7 +202,7 @@ async def test_a_node_whose_disk_fails_stops(place: Path) -> None:
             await provoke(house)
             await trio.sleep_forever()
 
-    with trio.fail_after(10), pytest.raises(BaseExceptionGroup) as excinfo:
+    with trio.fail_after(DEADLINE_S), pytest.raises(BaseExceptionGroup) as excinfo:
         await fail()
     assert excinfo.group_contains(StoreError, match="the disk failed")
 
@@ -285,7 +286,7 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
             await trio.sleep_forever()
 
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0)
-    with trio.fail_after(10), capture_logs() as lines, pytest.raises(BaseExceptionGroup) as excinfo:
+    with trio.fail_after(DEADLINE_S), capture_logs() as lines, pytest.raises(BaseExceptionGroup) as excinfo:
         await fail()
     assert excinfo.group_contains(StoreError, match="the disk is full")
     assert [line["detail"] for line in lines if line["event"] == "store_failed"] == ["the disk is full"]
@@ -377,7 +378,7 @@ async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
     try:
         async with street() as here:
             house = await here.start(found(place, SOLO)[NORTH], stop=None, readiness=EndedAtOnce())
-            with trio.move_on_after(5):
+            with trio.move_on_after(DEADLINE_S):
                 await house.ended.wait()
             here.nursery.cancel_scope.cancel()
     finally:
@@ -413,9 +414,13 @@ async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
         job="study",
         code=sha256(b"code").hex(),
         outputs=[OutputForm("pooled")],
-        wait_s=5.0,
+        wait_s=DEADLINE_S,
     )
     deferred = await north.ask(lambda client: client.submit_step(replace(form, wait_s=0.5)))
+    intent, wait = deferred.intent, Wait(DEADLINE_S)
+    while deferred.outcome == "held":
+        await wait.let_run(deferred)
+        deferred = await north.ask(lambda client: client.step(intent))
     permitted = await north.ask(
         lambda client: client.submit_step(replace(form, step="a", outputs=[OutputForm("plain/a")]))
     )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from houses import short_folder
+from ports import free_ports
 from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
 
@@ -19,9 +19,7 @@ RULES = "--taxonomy rules/taxonomy.toml --policy rules/policy.toml"
 @pytest.fixture
 def terminal() -> Iterator[QuickTerminal]:
     """In a folder with the home of a coalition of one, whose node runs."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        port = taken.getsockname()[1]
+    (port,) = free_ports(1)
     with short_folder() as place:
         terminal = QuickTerminal(place)
         try:

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from admission import REGISTRY, Admission
+from comity.node.coalition.memberships import memberships
+from comity.node.home.home import Home
 from organizations import Organization, founded_organizations
 from ports import free_ports
 from quick_terminal import QuickTerminal
@@ -84,6 +86,10 @@ class Desk:
         self.new = f"new-{self.home.name}"
         self.terminal = QuickTerminal(self.home.parent, exported=[f"export COMITY_HOME={self.home}"])
 
+    def epochs(self) -> int:
+        """The number of epochs that the node has written into its coalition file."""
+        return max(len(membership.file.epochs) for membership in memberships(Home(self.home)))
+
     def proposal(self) -> dict[str, str]:
         """The words of the page that stand for the open proposal."""
         opened = [
@@ -154,6 +160,9 @@ class Story:
             desk.terminal.nodes.clear()
             desk.terminal.type("comity key lost node")
             desk.terminal.type("comity node start")
+        wait = Wait(WITHIN_S)
+        while desk is self.newcomer and "--out" in step.command and desk.epochs() < self.you.epochs():
+            wait.pause("the newcomer lacks the epoch that its draft has to follow")
 
     def _typed(self, step: Typed, desk: Desk) -> str:
         """Type a command. If others take part in the answer, repeat the command until it is as the page says."""

@@ -29,7 +29,8 @@ from comity.protocol.bodies.governance import AuthorityClass, Purpose
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
-from houses import RunningHouse, found, inhabited
+from houses import DEADLINE_S, RunningHouse, found, inhabited
+from waiting import Wait
 from world import INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 
 DIGEST = sha256(b"measured").hex()
@@ -54,6 +55,24 @@ async def two(place: Path) -> AsyncGenerator[tuple[RunningHouse, RunningHouse]]:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         await equip(houses[NORTH])
         yield houses[NORTH], houses[SOUTH]
+
+
+async def deferred(requester: RunningHouse, partner: RunningHouse, form: StepForm) -> StepAnswer:
+    """Submit a step, and wait until it is deferred and the partner has voted."""
+    answer, wait = await submit(requester, form), Wait(DEADLINE_S)
+    intent = answer.intent
+    while answer.outcome != "defer":
+        await wait.let_run(answer)
+        answer = await requester.ask(lambda client: client.step(intent))
+    await until_printed(partner, "seen, voted defer", "intent", "list")
+    return answer
+
+
+async def until_printed(house: RunningHouse, text: str, *words: object) -> None:
+    """Repeat a command until its output has a text that depends on another node."""
+    wait = Wait(DEADLINE_S)
+    while text not in (output := " ".join((await run(house, *words)).output.split())):
+        await wait.let_run(output)
 
 
 async def make_partition(house: RunningHouse, asset: str, partition: str, **changes: Any) -> None:
@@ -218,8 +237,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
     async with two(place) as (north, south):
         await make(north, await submit(north, measured("patients")), b"p")
         form = measured("pooled", "patients", run="run of\u00a0 the day", wait_s=0.5)
-        asked = await submit(north, form)
-        assert asked.outcome == "defer"
+        asked = await deferred(north, south, form)
         key, credential = await operator(
             south,
             place,
@@ -232,7 +250,6 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         waiting = await run(south, "waiting")
         assert f"of {NORTH}, for your people's approval" in waiting.output
         assert f"comity approve {asked.intent}" in waiting.output
-        assert "seen, voted defer" in (await run(south, "intent", "list")).output
         words = ("approve", asked.intent[:12], "--key", key, "--credential", credential[:16])
         unsigned = await run(south, *words, status=2)
         assert "add --yes" in unsigned.errors
@@ -255,6 +272,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         assert (signed["told"], signed["notes"]) == ([NORTH], [])
         decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
         assert decided.outcome == "execute"
+        await until_printed(south, "Nothing waits.", "waiting")
         assert (await run(south, "waiting")).output == "Nothing waits.\n"
         # The decision is known here as soon as it is held here.
         await run(south, "record", "show", decided.permit)
@@ -269,7 +287,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
 
 async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place: Path) -> None:
     async with two(place) as (north, south):
-        asked = await submit(north, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await operator(south, place, class_="data-protection-officer")
         said = await told(
             south,
@@ -291,7 +309,7 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
 
 async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
     async with two(place) as (north, south):
-        asked = await submit(north, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await operator(
             south, place, class_="data-steward", action="approve", asset="*/pooled", purpose="survival_study"
         )
@@ -300,10 +318,7 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         assert "It changes nothing: wanted is somebody who holds data-protection-officer" in said.output
         useless = "which changes nothing: wanted is somebody who holds data-protection-officer"
         for house in (north, south):
-            with trio.fail_after(30):
-                # The approval is on its way to the requester.
-                while useless not in " ".join((await run(house, "why", asked.intent)).output.split()):
-                    pass
+            await until_printed(house, useless, "why", asked.intent)
         said = await run(south, *words, "--decline", "no", status=1)
         assert "It changes nothing: no intent here waits for an approval that this credential" in said.output
         credentials = await told(north, "credential", "list", "--member", NORTH)
@@ -323,13 +338,13 @@ async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within
     async with inhabited(homes) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         await equip(north)
-        asked = await submit(north, measured("pooled", wait_s=0.5))
+        asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await operator(
             south, place, class_="deputy", action="approve", asset="*/pooled", purpose="survival_study"
         )
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         assert "Declined: " in (await run(south, *words, "--decline", "not yet")).output
-        assert "declined by" in (await run(north, "waiting")).output
+        await until_printed(north, "declined by", "waiting")
         assert "Approved: " in (await run(south, *words)).output
         assert (await north.ask(lambda client: client.step(asked.intent, 10.0))).outcome == "execute"
 

@@ -70,6 +70,8 @@ def test_a_coalition_goes_on_without_a_silent_member(
         until(lambda signer=member: bool(proposals(signer)))
         sign(member, copy=file if member is board else None)
     until(in_epoch(members, 1, *members))
+    # The next draft builds on the coalition file, which the node writes a moment later.
+    until(lambda: north.comity("coalition", "show")["epoch"] == 1)
 
     # A newcomer signs the draft in its file. Then a quorum of the members does, through their nodes.
     hospital = newcomer(north, HOSPITAL)

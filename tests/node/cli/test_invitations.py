@@ -33,12 +33,12 @@ from comity.node.coalition.invitation_forms import Answer, Founders, Introductio
 from comity.node.coalition.memberships import memberships
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.view import policies_of
-from comity.node.dev.founding import free_ports
 from comity.node.home.home import Home
 from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
 from houses import card_of, draft, environment, hand_of, join, make_member, short_folder, sign
+from ports import free_ports
 
 WAIT_S = 90.0
 CODE = Code(bytes(32), None, ("/ip4/127.0.0.1/tcp/1",), bytes(16), 1_000, bytes(16))

@@ -12,9 +12,11 @@ import typer
 
 from comity.node.cli.app import app
 from command_line import comity
+from houses import DEADLINE_S
 from ports import free_ports
 from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
+from waiting import Wait
 
 PAGE = Path(__file__).with_name("newcomer.md")
 STATUS = re.compile(r"\[status (\d)\]")
@@ -87,7 +89,11 @@ def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
             for word, value in filled.items():
                 command = command.replace(word, value)
             status = next((int(found[1]) for line in step.shown if (found := STATUS.fullmatch(line))), 0)
-            said = terminal.type(command, status)
+            said, wait = terminal.type(command, status), Wait(DEADLINE_S)
+            while command == "comity credential list --home south" and step.shown[0] not in said:
+                # The other node has issued the credential a moment ago.
+                wait.pause(said)
+                said = terminal.type(command)
             shown = tuple(line for line in step.shown if not STATUS.fullmatch(line))
             Typed(step.who, step.command, shown).require_shown(said)
             screen.read(said)

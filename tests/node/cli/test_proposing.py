@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
 import trio
 from msgspec.structs import replace as replace_fields
 from rich.console import Console
@@ -16,14 +17,16 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.cli.membership.coalition_proposals import say_proposals
 from comity.node.cli.membership.epoch_effects import _of_departure
 from comity.node.cli.terminal.words import when
+from comity.node.client import NodeClient
 from comity.node.clock import DAY_S
 from comity.node.coalition.proposing import _awaited, _changes
 from comity.protocol.bodies.governance import Prepare
 from comity.protocol.writing.identifiers import sha256
 from command_line import Said, comity
-from houses import RunningHouse, found, make_member
+from houses import DEADLINE_S, RunningHouse, found, make_member
 from nodes import still
 from page_visits import pair
+from waiting import Wait
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 
 
@@ -65,9 +68,9 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
         await equip(south)
         await make(north, await submit(north, step("plain/a")), b"a")
         await make(south, await submit(south, step("plain/b", f"{NORTH}/plain/a")), b"b")
-        with trio.fail_after(10):
-            while not (await north.ask(lambda client: client.departure(NORTH), "reader"))["shared"]:
-                continue
+        wait = Wait(DEADLINE_S)
+        while not (await north.ask(lambda client: client.departure(NORTH), "reader"))["shared"]:
+            await wait.let_run()
         file = place / "leave.toml"
         left = (await run(north, "leave", "--out", file)).output
         assert f"You have a consent right over 1 asset of other members: {SOUTH}/plain/b." in left
@@ -82,6 +85,9 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
         await run(north, "leave", "--out", file)
         draft = (await run(north, "propose", file, "--json")).json["draft"]
         await run(north, "withdraw", draft)
+        wait = Wait(DEADLINE_S)
+        while [row["state"] for row in await south.ask(NodeClient.proposals, "reader")] != ["withdrawn"]:
+            await wait.let_run()
         for house in (north, south):
             said = await run(house, "propose", file, status=2)
             assert "there is nothing to propose: the proposal was withdrawn" in said.errors
@@ -89,8 +95,12 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
         assert f"{NORTH} has withdrawn this draft. It still counts if all sign it" in signed.errors
 
 
-async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member(place: Path) -> None:
+async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each of both would have signed its own draft, and nobody signs two."""
+    # A refresh would delete the copied file, because the node knows no such proposal.
+    monkeypatch.setattr("comity.node.upkeep.keep_proposals", lambda *_: [])
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         first, second = place / "first.toml", place / "second.toml"

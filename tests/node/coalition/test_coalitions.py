@@ -51,7 +51,7 @@ def homes(place: Path) -> dict[str, Home]:
 def signed_by_all(homes: dict[str, Home]) -> CoalitionFile:
     file = draft(list(homes.values()))
     for home in homes.values():
-        file = sign(file, home)
+        file = sign(file, home, NOW)
     return file
 
 

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 import pytest
 
 from comity.node.coalition.cards import read_card
-from comity.node.dev.founding import free_ports
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.maintenance.own_address import listen_for, set_address
 from command_line import comity
 from houses import short_folder
+from ports import free_ports
 from world import NORTH
 
 
