@@ -87,16 +87,11 @@ def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None
     mute = [parameter.name for parameter in command.params if not getattr(parameter, "help", None)]
     assert mute == []
     assert len(command.help) > 20
-
-
-@pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])
-def test_examples_have_options_that_exist(words: tuple[str, ...], command: Any) -> None:
-    own = {option for parameter in command.params for option in parameter.opts}
     for example in re.findall(r"\[cyan\](comity .*)\[/cyan\]", command.epilog):
         if not example.startswith(f"comity {' '.join(words)} "):
             continue
         used = set(re.findall(r"(?<= )--[a-z-]+", example))
-        assert used <= own, example
+        assert used <= options, example
 
 
 def test_only_the_named_command_gets_its_options() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -12,19 +11,13 @@ from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
 from comity.protocol.bodies.governance import Purpose
 from command_line import comity
-from houses import found, short_folder
+from houses import found
 from organizations import Organization
 from ports import free_ports
 from world import NORTH, policy_body
 
 pytestmark = pytest.mark.slow
 PLAIN = "plain/a"
-
-
-@pytest.fixture
-def place() -> Generator[Path]:
-    with short_folder() as folder:
-        yield folder
 
 
 def make(home: Path, key: Path) -> str:

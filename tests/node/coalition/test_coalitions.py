@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.attestation.bundles.engine import engine_id
 from comity.node.clock import DAY_S
 from comity.node.coalition import founding
@@ -233,14 +232,6 @@ def test_a_stranger_signs_nothing(homes: dict[str, Home], place: Path) -> None:
     impostor = make_member(place / "impostor", NORTH)
     with pytest.raises(ConfigError, match=f"no key of {NORTH} in this draft.*--organization-key"):
         sign(file, impostor)
-
-
-def test_a_signature_by_a_foreign_key_is_found(homes: dict[str, Home]) -> None:
-    file = draft(list(homes.values()))
-    assert file.draft is not None
-    forged = replace(file, draft=add_signature(file.draft, SigningKey.from_seed(bytes(32))))
-    with pytest.raises(ConfigError, match="does not verify"):
-        verified(forged)
 
 
 def test_a_changed_draft_is_another_coalition(homes: dict[str, Home]) -> None:

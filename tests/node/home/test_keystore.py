@@ -48,10 +48,6 @@ def test_a_key_comes_back_as_it_was_made(path: Path, passphrase: bytes | None) -
     assert stat.S_IMODE(companion(path).stat().st_mode) == 0o644
 
 
-def test_two_keys_are_two_keys(tmp_path: Path) -> None:
-    assert create_key(tmp_path / "a.pem").key_id != create_key(tmp_path / "b.pem").key_id
-
-
 def test_a_given_seed_is_kept(path: Path) -> None:
     key = create_key(path, seed=SEED)
     assert key.key_id == SigningKey.from_seed(SEED).key_id

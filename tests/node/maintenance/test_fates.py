@@ -24,7 +24,6 @@ from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.stopped import stopped_node
 from comity.node.store.queries import Store
 from home_contents import files_in, tables_in, without_fate
-from houses import short_folder
 from older_stores import sql
 from scripted import copy, make
 from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, on, policy, restore, studies
@@ -139,12 +138,6 @@ def used() -> Iterator[Used]:
         north.stop()
         institute.stop()
         yield Used(north.home, before, after, (holders, left))
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    with short_folder() as folder:
-        yield folder
 
 
 def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,9 +20,13 @@ from said import MEMBER, say
 X = sha256(b"spoken of")
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite"])
-def test_nobody_says_so_much_that_another_is_not_heard(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
+@pytest.fixture(params=["memory", "sqlite"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
+    with closing(MemoryStore() if request.param == "memory" else Store(tmp_path / "store.sqlite3")) as made:
+        yield made
+
+
+def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
     # The last of many by its id, behind more of somebody else's than one answer has.
     word = max((say("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id)
     flood = [
@@ -32,12 +38,9 @@ def test_nobody_says_so_much_that_another_is_not_heard(kind: str, tmp_path: Path
     found = about_of_all(store, X, [MEMBER, "loud.example"], "vote")
     assert word in found
     assert len(found) == QUERY_ROWS_MAX + 1
-    store.close()
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite"])
-def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
+def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store: Store) -> None:
     records = [say("vote", str(n), subject=[X]) for n in range(5)]
     store.put([*records, say("vote", "of something else")])
     store.file_under(b"longer than any id of a record", records[3].id)
@@ -49,14 +52,11 @@ def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(kind:
     (found,) = store.filed(b"longer than any id of a record")
     assert (found.id, found.kind, found.member) == (records[3].id, "vote", records[3].header.member)
     assert (found.at, found.header, found.body) == (1_000, records[3].header_bytes, records[3].body_bytes)
-    store.close()
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite"])
 def test_old_observations_are_forgotten_and_so_are_too_many(
-    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
     rows = [Observation(f"a.example/{name}", "r", b"s", at) for name, at in (("c", 9), ("b", 8), ("a", 8))]
     older = Observation("a.example/c", "q", b"s", 5)
     for row in (dataclasses.replace(rows[0], updated=1), *rows, older):
@@ -69,12 +69,9 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
         monkeypatch.setattr(module, "OBSERVATIONS_MAX", 1)
     store.forget_observations(0)
     assert store.observations() == [rows[0]]
-    store.close()
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite"])
-def test_withheld_values_are_erased_in_time_and_their_number_stays(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
+def test_withheld_values_are_erased_in_time_and_their_number_stays(store: Store) -> None:
     old, new, lost = (
         Withheld(intent, "a.example/b", "min_count", "persons", 2, ("1", "3")) for intent in (X, b"y", b"z")
     )
@@ -84,4 +81,3 @@ def test_withheld_values_are_erased_in_time_and_their_number_stays(kind: str, tm
     store.forget_withheld(2_000)
     emptied = [dataclasses.replace(each, values=()) for each in (old, lost)]
     assert [row for _, row in store.withheld(skip=0, limit=9)] == [new, *emptied]
-    store.close()
