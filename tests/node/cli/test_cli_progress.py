@@ -6,8 +6,6 @@ import io
 import os
 import pty
 import re
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -17,11 +15,11 @@ from rich.console import Console
 
 from comity.node.cli.terminal import progress as cli_progress
 from comity.node.cli.terminal.progress import work
+from comity_process import DEVNULL, PIPE, ComityProcess
 from houses import environment, found, inhabited
 from world import NORTH, SOUTH
 
 WITHIN = "1.5"
-COMITY = (sys.executable, "-P", "-m", "comity.node.cli")
 
 
 class Screen(io.StringIO):
@@ -98,8 +96,14 @@ def test_a_file_is_no_terminal_whatever_the_environment_says(
     assert capsys.readouterr() == ("", "")
 
 
-def command(home: Path, *options: str) -> list[str]:
-    return [*COMITY, "node", "status", "--home", str(home), "--until", "all", "--within", WITHIN, *options]
+def waited(home: Path, *options: str, stderr: int = PIPE) -> tuple[int, str, str]:
+    """Wait for all members by the command. Returns its status, its output and its errors."""
+    words = ["node", "status", "--home", str(home), "--until", "all", "--within", WITHIN, *options]
+    with ComityProcess(
+        words, environment(TERM="xterm"), stdin=DEVNULL, stdout=PIPE, stderr=stderr
+    ) as process:
+        output, errors = process.communicate(timeout=60)
+        return process.wait(), output, errors
 
 
 def on_terminal(home: Path, *options: str) -> tuple[int, str, str]:
@@ -117,19 +121,11 @@ def on_terminal(home: Path, *options: str) -> tuple[int, str, str]:
 
     looker = threading.Thread(target=look)
     looker.start()
-    environ = environment(TERM="xterm")
-    said = subprocess.run(
-        command(home, *options), stdout=subprocess.PIPE, stderr=theirs, env=environ, timeout=60, check=False
-    )
+    status, output, _ = waited(home, *options, stderr=theirs)
     os.close(theirs)
     looker.join(20)
     os.close(ours)
-    return said.returncode, said.stdout.decode(), b"".join(seen).decode()
-
-
-def on_none(home: Path) -> tuple[int, str, str]:
-    said = subprocess.run(command(home), capture_output=True, env=environment(), timeout=60, check=False)
-    return said.returncode, said.stdout.decode(), said.stderr.decode()
+    return status, output, b"".join(seen).decode()
 
 
 @pytest.mark.slow
@@ -143,7 +139,7 @@ async def test_a_command_that_waits_says_for_what_on_a_terminal_alone(place: Pat
         assert status == 1
         assert "waiting: 1 member reachable, 2 are needed" in terminal
         assert "waiting:" not in output
-        plain = await trio.to_thread.run_sync(on_none, home)
+        plain = await trio.to_thread.run_sync(waited, home)
         assert (plain[0], plain[2]) == (1, "")
         assert re.sub(r"\d", "", plain[1]) == re.sub(r"\d", "", output)
         status, output, terminal = await trio.to_thread.run_sync(lambda: on_terminal(home, "--json"))

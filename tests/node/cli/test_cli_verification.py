@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 
 from api_calls import make, solo, step, submit
@@ -15,7 +14,7 @@ from world import NORTH
 A = f"{NORTH}/plain/a"
 
 
-async def run(house: RunningHouse, *words: object, status: int = 0) -> Said:
+async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
 
 
@@ -71,26 +70,24 @@ async def test_what_was_said_is_listed_and_taken_back(place: Path) -> None:
         assert rows == {"verification": (False, True), "actuation": (True, False)}
 
 
-@pytest.mark.parametrize(
-    ("words", "problem"),
-    [
-        (("publish", "plain/a"), "--file"),
-        (("publish", "plain/a", "--failed", "--passed"), "not both"),
-        (
-            ("publish", "plain/a", "--failed", "--check", "No Code!"),
-            "No Code!' is not a code: write small letters",
-        ),
-        (("publish", "plain/a", "--file", "/no/such/file"), "/no/such/file"),
-        (("publish", "plain/none", "--failed"), "no record of how"),
-        (("list", "plain/none"), "no record of how"),
-        (("withdraw", "00" * 32), "holds no verification 000000"),
-    ],
-)
-async def test_what_is_wrong_is_said(place: Path, words: tuple[str, ...], problem: str) -> None:
+MISTAKES = [
+    (("publish", "plain/a"), "--file"),
+    (("publish", "plain/a", "--failed", "--passed"), "not both"),
+    (
+        ("publish", "plain/a", "--failed", "--check", "No Code!"),
+        "No Code!' is not a code: write small letters",
+    ),
+    (("publish", "plain/a", "--file", "/no/such/file"), "/no/such/file"),
+    (("publish", "plain/none", "--failed"), "no record of how"),
+    (("list", "plain/none"), "no record of how"),
+    (("withdraw", "00" * 32), "holds no verification 000000"),
+]
+
+
+async def test_what_is_wrong_is_said(place: Path) -> None:
     async with solo(place) as house:
         await versions(house, b"first")
-        said = await trio.to_thread.run_sync(
-            lambda: comity("verification", *words, "--home", house.home.path, status=None)
-        )
-        assert said.status in (1, 2)
-        assert problem in said.errors
+        for words, problem in MISTAKES:
+            refused = await run(house, "verification", *words, status=None)
+            assert refused.status in (1, 2), words
+            assert problem in refused.errors, words

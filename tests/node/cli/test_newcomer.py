@@ -8,10 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-import typer
 
-from comity.node.cli.app import app
-from command_line import comity
+from command_line import comity, commands
 from houses import DEADLINE_S
 from ports import free_ports
 from quick_terminal import QuickTerminal
@@ -66,13 +64,13 @@ class Screen:
 
 def command_of(words: list[str]) -> str:
     """The words that name a command: of a group and of one in it."""
-    group = typer.main.get_command(app)
+    group = commands()
     named = [words[0]]
     for word in words[1:]:
-        commands = getattr(group, "commands", {})
-        if word not in commands:
+        below = getattr(group, "commands", {})
+        if word not in below:
             break
-        group = commands[word]
+        group = below[word]
         named.append(word)
     return " ".join(named)
 

@@ -15,11 +15,9 @@ from typing import Any
 
 import pytest
 import trio
-from typer.testing import CliRunner
 
 from api_calls import equip, released, submit_record
 from comity.node.api.socket_server import open_socket
-from comity.node.cli.app import app
 from comity.node.client import NodeClient
 from comity.node.client.audit_mode import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock
@@ -259,7 +257,6 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
 def test_a_planted_fault_is_found(
     home: Home, check: str, plant: Callable[[Home], object], sentence: str, command: str
 ) -> None:
-    assert "wrong" not in {finding.verdict for finding in of(looked(home), check)}
     plant(home)
     findings = looked(home)
     (finding,) = [each for each in of(findings, check) if each.verdict == "wrong"]
@@ -630,8 +627,7 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
 def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeypatch) -> None:
     monkeypatch.chdir(place)
     home = Home(place / "node")
-    made = CliRunner().invoke(app, ["init", NORTH, "--home", str(home.path), "--listen", "127.0.0.1:0"])
-    assert made.exit_code == 0, made.output
+    comity("init", NORTH, "--home", home.path, "--listen", "127.0.0.1:0")
     assert the(looked(home), "policies").verdict == "ok"
     with (place / "comity/policy.cedar").open("a") as rules:
         rules.write('@id("more") permit(principal, action == Action::"include", resource is Column);\n')

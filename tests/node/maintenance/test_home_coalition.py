@@ -20,6 +20,7 @@ from comity.node.maintenance.home_coalition import Learned, bring_up_to_date, co
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import DEADLINE_S, card_of, found, hand_of, inhabited, make_member, sign
+from waiting import Wait
 from world import NORTH, SOUTH
 
 UNI = "uni.example"
@@ -56,9 +57,9 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
             lambda: comity("coalition", "join", file, "--home", homes[NORTH].path, "--json")
         )
         await houses[SOUTH].until(lambda status: status["epoch"] == 1)
-        with trio.fail_after(DEADLINE_S):
-            while parse_roots(homes[SOUTH].roots.read_text()).epoch_number != 1:
-                await houses[SOUTH].ask(lambda client: client.status(), "reader")
+        wait = Wait(DEADLINE_S)
+        while parse_roots(homes[SOUTH].roots.read_text()).epoch_number != 1:
+            await wait.let_run()
     assert homes[SOUTH].roots.read_text() == homes[NORTH].roots.read_text()
     for number in (0, 1):
         pinned = parse_roots(homes[SOUTH].roots_of(number).read_text())

@@ -31,6 +31,7 @@ from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord, assemble
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_folder
+from waiting import Wait
 from world import FOUR, NORTH, SOUTH
 
 
@@ -155,9 +156,10 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
     north = homes[NORTH]
     async with inhabited(homes) as houses:
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
-        with trio.fail_after(DEADLINE_S):
-            while read_card(north.card).organization_key != load_key(key).public:
-                await houses[NORTH].until(lambda status: status["epoch"] == 1)
+        await houses[NORTH].until(lambda status: status["epoch"] == 1)
+        wait = Wait(DEADLINE_S)
+        while read_card(north.card).organization_key != load_key(key).public:
+            await wait.let_run()
         assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
         found = await trio.to_thread.run_sync(finding, north, "certificate")
         assert (found["verdict"], found["command"][:16]) == ("wrong", "comity key renew")
