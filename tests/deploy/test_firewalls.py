@@ -126,6 +126,10 @@ def admit(inviter, newcomer, others, options):
         site.type(f"node status --coalition study --until all --within {WITHIN_S:.0f}")
 
 
+def relays_in(status):
+    return {peer["member"]: peer["relay"] for peer in status["members"] if peer.get("relay")}
+
+
 def step(site):
     (site.folder / "visits.toml").write_text(INTENT)
     site.type(f"exec --intent visits.toml --wait {WITHIN_S:.0f} -- {WRITE}")
@@ -163,9 +167,9 @@ def test_four_organizations_with_one_open_port_join_decide_change_a_policy_and_a
         admit(institute, north, [], "--name study --asset visits --automation data-steward")
         admit(north, south, [institute], "--coalition study")
         admit(institute, registry, [north, south], "--coalition study")
-        said = json.loads(south.type("node status --coalition study --json"))
-        relays = {each["member"]: each["relay"] for each in said["members"] if each.get("relay")}
-        assert relays == {north.member: institute.member, registry.member: institute.member}
+        # South may learn of the last member later than the others.
+        relayed = {north.member: institute.member, registry.member: institute.member}
+        south.until("node status --coalition study", lambda status: relays_in(status) == relayed)
         assert f"depends on {institute.member}" in south.type("node status --coalition study")
         assert step(south) == ["ward,days", "7,3"]
 

@@ -188,9 +188,11 @@ def test_whoever_is_killed_at_any_moment_leaves_whole_versions(
         ended = writer.write(number, int(400 * 1.25**number), "moment", rows=ROWS)
         assert ended in (0, -signal.SIGALRM)
         deaths += ended != 0
+        left, read = shown(own, ROWS), read_by_a_consumer(own, node)
+        # Look at the ledger last: the node may handle a request after its writer has died.
         if node.ledger[slot] != before:
             expected = number
-        assert shown(own, ROWS) in (expected, *range(number))
-        assert read_by_a_consumer(own, node) == expected, number
+        assert left in (expected, *range(number))
+        assert read == expected, number
         assert shown(own, ROWS) == expected
     assert deaths > 3

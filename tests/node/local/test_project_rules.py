@@ -17,7 +17,10 @@ from comity.node.local.project_rules import bring_into_force
 from comity.node.run import read_home_contents, run_node
 from comity.protocol.errors import ConfigError
 from houses import short_folder
+from waiting import Wait
 
+IDLE_S = 1.5
+"""Longer than the gap between two requests on a busy machine."""
 POLICY = """\
 rules = "policy.cedar"
 [[assets]]
@@ -82,7 +85,7 @@ async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
             ready=lambda _: task_status.started(),
             make_transport=lambda _house, _handler: NoPeers(),
             stop=trio.Event(),
-            idle_s=0.3,
+            idle_s=IDLE_S,
         )
         asked.set()
 
@@ -90,8 +93,9 @@ async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(run)
             client = NodeClient(Home(node.home).socket, Home(node.home).token("reader").read_text().strip())
-            began = trio.current_time()
-            while trio.current_time() < began + 0.6:
+            began, wait = trio.current_time(), Wait(20)
+            while trio.current_time() < began + 2 * IDLE_S:
+                await wait.let_run()
                 await trio.to_thread.run_sync(client.status)
             assert not asked.is_set()
             await asked.wait()
