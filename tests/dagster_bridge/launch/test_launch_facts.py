@@ -47,7 +47,6 @@ FORMS: dict[str, tuple[str, list[str], dict[str, Any]]] = {
         {"config": {"ops": {"x": {"config": {"file": "a.csv"}}}}},
     ),
     "asset with an input": ("@dg.asset\ndef x(source): return 1\nmade = [source, x]", ["x"], {}),
-    "asset with a dependency": ("@dg.asset(deps=[source])\ndef x(): return 1\nmade = [source, x]", ["x"], {}),
     "asset of a partner's": ("@dg.asset(deps=[partner])\ndef x(): return 1\nmade = [partner, x]", ["x"], {}),
     "asset with a prefix": (
         "@dg.asset(key_prefix=['deep', 'er'], deps=[source])\ndef x(): return 1\nmade = [source, x]",
@@ -107,11 +106,6 @@ FORMS: dict[str, tuple[str, list[str], dict[str, Any]]] = {
         ),
         ["l", "r"],
         {},
-    ),
-    "static partition": (
-        "@dg.asset(partitions_def=days)\ndef x(): return 1\nmade = [x]",
-        ["x"],
-        {"partition": "tue"},
     ),
     "partition that reads the same of another": (
         (

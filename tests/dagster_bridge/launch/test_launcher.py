@@ -106,7 +106,7 @@ def test_runs_are_told_apart_by_their_configuration(tmp_path: Path, node: FakeNo
 
 def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = deferred
-    with launching(tmp_path, node) as made:
+    with launching(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
         run = made.submit("a")
         made.turn()
         assert made.status(run) == "QUEUED"
@@ -121,16 +121,6 @@ def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode
         made.turn(5)
         # Nothing is written while it waits, and it takes no place of others.
         assert made.events(run) == before
-        other = made.submit("other")
-        made.turn()
-        assert list(made.launched) == [other]
-
-
-def test_a_held_run_takes_no_place_in_the_queue(tmp_path: Path, node: FakeNode) -> None:
-    node.decisions["a"] = deferred
-    with launching(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
-        made.submit("a")
-        made.turn()
         other = made.submit("other")
         made.turn()
         assert list(made.launched) == [other]
