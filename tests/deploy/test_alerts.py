@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import trio
 
 from comity.node.home.home import Home
 from comity.node.telemetry.metrics import Metrics
@@ -15,6 +14,7 @@ from houses import found, inhabited, short_folder
 from machine_tools import ROOT, said_by, tool
 from metrics_read import scraped
 from page_commands import commands_in, problems_in
+from waiting import Wait
 from world import NORTH, SOUTH
 
 ALERTS = ROOT / "deploy/alerts.yaml"
@@ -105,15 +105,12 @@ def test_rules_name_series_of_this_version_alone() -> None:
 async def test_a_node_serves_every_series_that_a_rule_names(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         home: Home = houses[NORTH].home
-        with trio.fail_after(30):
-            while True:
-                said = await scraped(home)
-                if said.get(("comity_member_read_timestamp_seconds", (("member", SOUTH),)), 0) > 0:
-                    break
-                await houses[NORTH].ask(lambda client: client.status(), "reader")
+        wait, last_read = Wait(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
+        while (said := await scraped(home)).get(last_read, 0) <= 0:
+            await wait.let_run()
         assert {name for name, _ in said} >= series_named() - PROMETHEUS_OWN
         assert ("comity_asks_declined_total", (("code", "clock"),)) in said
         now = said["comity_clock_timestamp_seconds", ()]
-        assert 0 <= now - said["comity_member_read_timestamp_seconds", (("member", SOUTH),)] < 30
+        assert 0 <= now - said[last_read] < 30
         assert 0 < said["comity_disk_free_bytes", ()] < said["comity_disk_bytes", ()]
         assert ("comity_member_read_timestamp_seconds", (("member", NORTH),)) not in said

@@ -4,7 +4,6 @@ import json
 import shlex
 import subprocess
 import sys
-import time
 import tomllib
 
 import pytest
@@ -14,6 +13,7 @@ from firewalls import Network
 from houses import environment, short_folder
 from softhsm import make_token
 from tinyproxy import PASSWORD, USER, tinyproxy_command
+from waiting import Wait
 
 pytestmark = pytest.mark.slow
 
@@ -80,9 +80,9 @@ class Site:
         assert "is ready" in self.node.stdout.readline(), (self.folder / "node.log").read_text()
 
     def until(self, command, condition):
-        ends = time.monotonic() + WITHIN_S
+        wait = Wait(WITHIN_S)
         while not condition(said := json.loads(self.type(f"{command} --json"))):
-            assert time.monotonic() < ends, said
+            wait.pause(said)
         return said
 
     def open_proposal(self):

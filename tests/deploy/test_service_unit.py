@@ -19,6 +19,7 @@ from comity.node.home.home import Home
 from comity.node.maintenance.service_unit import write_service_unit
 from comity.node.telemetry.systemd import Readiness
 from comity.protocol.errors import ConfigError
+from comity_process import PIPE, ComityProcess
 from houses import environment, found, short_folder
 from machine_tools import ROOT, said_by, tool
 from world import NORTH
@@ -128,16 +129,10 @@ def test_the_unit_does_not_hammer_and_lets_a_commit_finish() -> None:
     assert int(unit["TimeoutStopSec"].rstrip("s")) >= 30
 
 
-def start(place: Path, **more: str) -> subprocess.Popen[str]:
-    homes = found(place, (NORTH,))
-    command = [sys.executable, "-P", "-m", "comity.node.cli", "node", "start", "--json"]
-    return subprocess.Popen(
-        [*command, "--home", str(homes[NORTH].path), "--log-file", str(place / "log")],
-        stdout=subprocess.PIPE,
-        text=True,
-        env=environment(**more),
-        start_new_session=True,
-    )
+def start(place: Path, **more: str) -> ComityProcess:
+    home = found(place, (NORTH,))[NORTH]
+    words = ["node", "start", "--json", "--home", str(home.path), "--log-file", str(place / "log")]
+    return ComityProcess(words, environment(**more), stdout=PIPE, alone=True)
 
 
 @pytest.mark.slow

@@ -232,20 +232,16 @@ def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Pa
     person, terminal = os.openpty()
     try:
         os.write(person, b"n\n")
-        done = subprocess.run(
-            [sys.executable, "-P", "-m", "comity.node.cli", "dev", "--dagster", place, "--materialize", "*"],
-            env=environment(TMPDIR=str(place)),
-            stdin=terminal,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=READY_S,
+        words = ["dev", "--dagster", str(place), "--materialize", "*"]
+        process = ComityProcess(
+            words, environment(TMPDIR=str(place)), stdin=terminal, stdout=PIPE, stderr=PIPE
         )
+        output, errors = process.communicate(timeout=READY_S)
     finally:
         os.close(person)
         os.close(terminal)
-    assert "sold: stored by its function" in done.stdout
-    assert (done.returncode, "Go on?" in done.stdout) == (1, True)
+    assert "sold: stored by its function" in output, errors
+    assert (process.returncode, "Go on?" in output) == (1, True)
     assert not real.exists()
     assert list(place.glob("comity-dev-*")) == []
 
