@@ -186,12 +186,12 @@ async def test_something_is_kept_of_every_message_for_ever() -> None:
 
 
 async def test_a_thread_is_left_behind() -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())
     host = new_host(key_pair=create_new_key_pair(seed_of("north")))
     pubsub = Pubsub(host, router())
     async with background_trio_service(pubsub):
         pass
-    assert threading.active_count() == before + 1, mended("the thread (Libp2pGossip stops it)")
+    assert len(set(threading.enumerate()) - before) == 1, mended("the thread (Libp2pGossip stops it)")
     pubsub.seen_messages.stop()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
@@ -58,8 +59,13 @@ def tcp_sockets(swarm: MembersSwarm) -> list[trio.socket.SocketType]:
     return [held.stream.socket for each in swarm._sockets.values() for held in each]
 
 
-def descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+def descriptors() -> Counter[Path]:
+    """The open files and sockets. Those of earlier tests may close at any time, so their number is not stable."""
+    targets = Counter[Path]()
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            targets[link.readlink()] += 1
+    return targets
 
 
 class Bare:
@@ -197,6 +203,8 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> No
             for one, other in ((north, south), (south, north)):
                 address, peer_id = other.peer.addresses[0], peer_id_of(other.key)
                 dialling.start_soon(swarm_of(one).dial, address, peer_id)
+        while len(swarm_of(north).get_connections()) < 2:
+            await trio.testing.wait_all_tasks_blocked(0.005)
     assert len(swarm_of(north).get_connections()) == 2
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
@@ -302,13 +310,13 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, b
     await visit()
     with trio.fail_after(DEADLINE_S):
         await trio.testing.wait_all_tasks_blocked(0.25)
-    before = trio.lowlevel.current_statistics().tasks_living, descriptors()
+    tasks, opened = trio.lowlevel.current_statistics().tasks_living, descriptors()
     for _ in range(5):
         await visit()
     with trio.fail_after(DEADLINE_S):
         await trio.testing.wait_all_tasks_blocked(0.25)
-    after = trio.lowlevel.current_statistics().tasks_living, descriptors()
-    assert after == before
+    assert trio.lowlevel.current_statistics().tasks_living == tasks
+    assert not descriptors() - opened
     assert swarm._inbound_limiter.borrowed_tokens == 0
     assert swarm._streams == {}
 
@@ -399,8 +407,11 @@ async def test_a_host_offers_secure_channels_only(security: libp2p_host.Security
 
 async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    for site in (north, south):
-        (sock,) = tcp_sockets(swarm_of(site))
+    near, far = (tcp_sockets(swarm_of(site)) for site in (north, south))
+    assert near
+    assert far
+    # Both nodes dial if the first handshake is slow.
+    for sock in near + far:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 20_000
@@ -408,7 +419,7 @@ async def test_sockets_do_not_wait_to_send_and_notice_a_silent_peer(noise: Road)
 
 async def test_stopping_leaves_no_listener_task_or_descriptor(noise: Road) -> None:
     await noise.pair(echo, echo)
-    before = trio.lowlevel.current_statistics().tasks_living, descriptors()
+    tasks, opened = trio.lowlevel.current_statistics().tasks_living, descriptors()
     third = await noise.start("east", echo)
     fourth = await noise.start("west", echo)
     third.transport.set_peers([fourth.peer])
@@ -421,7 +432,8 @@ async def test_stopping_leaves_no_listener_task_or_descriptor(noise: Road) -> No
     with pytest.raises(OSError, match="connect"):
         await trio.open_tcp_stream("127.0.0.1", port)
     await trio.testing.wait_all_tasks_blocked(0.01)
-    assert (trio.lowlevel.current_statistics().tasks_living, descriptors()) == before
+    assert trio.lowlevel.current_statistics().tasks_living == tasks
+    assert not descriptors() - opened
 
 
 async def through_a_relay(noise: Road, nursery: trio.Nursery) -> tuple[Site, Site, Relay]:

@@ -194,10 +194,11 @@ def test_lengths_that_lie_allocate_little() -> None:
     """Each level says that as many items follow as there are bytes: a list of that length, a thousand times."""
     size = 16 * MIB
     liar = b"".join(b"\xdd" + (size - 8).to_bytes(4, "big") for _ in range(1_000))
-    before = time.process_time()
+    data = liar + bytes(size - len(liar))
+    before = time.thread_time()
     with pytest.raises(DecodeError):
-        decode_value(liar + bytes(size - len(liar)), size)
-    assert time.process_time() - before < 0.1
+        decode_value(data, size)
+    assert time.thread_time() - before < 0.1
 
 
 # Forms

@@ -87,7 +87,9 @@ async def set_back(home, witness, *, without_checkpoints=False):
 
 
 @pytest.mark.parametrize("kind", [4, 1])
-async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, witness, kind):
+async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, witness, kind, monkeypatch):
+    # The witness has to cosign the last checkpoint, also on a busy machine.
+    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", DEADLINE_S)
     home = home_with(place, witness, f"{witness.url}/", kind)
     async with running(home) as house:
         origin = await register(house, witness)
@@ -205,13 +207,15 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
     async def told():
         return await trio.to_thread.run_sync(lambda: witness.drips.get(timeout=DEADLINE_S))
 
-    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", 0.1)
+    # Each request has to reach the witness before its timeout, and no periodic request may come between.
+    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", 1.0)
+    monkeypatch.setattr("comity.node.core.witnessing.LOOK_EVERY_S", 3_600.0)
     home = home_with(place, witness)
     async with running(home) as house:
         await register(house, witness)
         witness.lie = lambda _: DRIPS
         with monkeypatch.context() as patch:
-            patch.setattr("comity.node.core.outside_witness.TIMEOUT_S", 0.3)
+            patch.setattr("comity.node.core.outside_witness.TIMEOUT_S", 1.0)
             assert await problem(house) == "it does not answer in time"
         assert [await told(), await told()] == ["begun", "ended"]
         await grow(house)

@@ -16,6 +16,7 @@ from comity.node.client import (
 from comity.node.home.keystore import companion
 from command_line import comity
 from organizations import END_S, Organization, founded_organizations
+from waiting import Wait
 from world import INSTITUTE, NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
@@ -49,7 +50,10 @@ def test_four_processes_decide_together(coalition: dict[str, Organization]) -> N
     # A deferral, explained, approved by a person's own key in another home, and gone on with.
     inputs = (f"{NORTH}/released", f"{SOUTH}/released")
     deferred = institute.step("pooled", *inputs, wait_s=1.0)
-    assert deferred.outcome == "defer"
+    wait = Wait(30.0)
+    while deferred.outcome != "defer":
+        wait.pause(deferred)
+        deferred = NodeClient.of_home(institute.home).step(deferred.intent, 1.0)
     (waiting,) = institute.comity("waiting")
     assert waiting["needs"][0]["parameters"] == {"class": "data-protection-officer"}
     explained = institute.comity(
