@@ -16,13 +16,10 @@ from comity.gossip.libp2p_host import HANDSHAKE_BYTES_MAX, READ_COST_BYTES, new_
 from comity.gossip.transport import Fault
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
+from ears import echo
 from roads import DEADLINE_S, Road, Site, key_of, seed_of
 
 SEED = seed_of("guest")
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 async def backwards(payload: bytes) -> bytes:

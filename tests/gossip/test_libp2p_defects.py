@@ -59,14 +59,11 @@ from comity.gossip.libp2p_host import (
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.streams import RequestStream
 from comity.gossip.transport import Bounds, Peer
+from ears import echo
 from roads import DEADLINE_S, Road, key_of, name_of, seed_of
 
 pytestmark = pytest.mark.trio
 HERE = Multiaddr("/ip4/127.0.0.1/tcp/0")
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 def mended(what: str) -> str:

@@ -36,14 +36,11 @@ from comity.gossip.libp2p_transport import PAUSE_S_MAX, PAUSE_S_MIN, PROTOCOL, L
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
 from comity.gossip.transport import Peer, Reason, RequestError
 from comity.protocol.errors import ConfigError, TransportError
+from ears import echo
 from roads import DEADLINE_S, Road, Site, in_key_order, key_of, name_of, seed_of
 
 pytestmark = pytest.mark.trio
 HERE = "/ip4/127.0.0.1/tcp/0"
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 def swarm_of(site: Site) -> MembersSwarm:

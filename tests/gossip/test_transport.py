@@ -11,13 +11,10 @@ import trio
 
 from comity.gossip.transport import Bounds, Peer, PeerEvent, Reason, RequestError
 from comity.protocol.errors import ConfigError
+from ears import echo
 from roads import DEADLINE_S, Road, drain, in_key_order, key_of, name_of
 
 pytestmark = pytest.mark.trio
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 class Gate:

@@ -8,13 +8,10 @@ import pytest
 import trio
 
 from comity.gossip.transport import Fault, Peer, PeerFault
+from ears import echo
 from roads import DEADLINE_S, Road, Site, key_of
 
 LOOK_EVERY_S = 0.05
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from attested import CONTEXT_KEY, attested, recognising, signed
@@ -149,8 +149,8 @@ def test_both_spell_a_bundle_alike(name: str) -> None:
 
 @EITHER
 def test_a_flipped_bit_anywhere_is_refused(name: str) -> None:
-    dice = random.Random(name)
-    for bit in sorted(dice.sample(range(8 * len(GOOD[name])), FLIPS // 2)):
+    bits = range(8 * len(GOOD[name]))
+    for bit in (bits[0], bits[-1], *random.Random(name).sample(bits, FLIPS // 2)):
         damaged = flipped(GOOD[name], bit)
         assert refused_by_both(damaged), f"bit {bit}"
 
@@ -160,14 +160,6 @@ def refused_by_both(data: bytes) -> bool:
     ours, theirs = said_by_the_reader(data, ROOTS), said_by_the_product(data, ROOTS)
     assert (ours == "verified") == (theirs == "verified"), f"the reader says {ours}, the product {theirs}"
     return ours != "verified"
-
-
-@given(bit=st.integers(0, 8 * len(GOOD["permitted"]) - 1))
-@example(bit=0)
-@example(bit=8 * len(GOOD["permitted"]) - 1)
-@settings(max_examples=40, deadline=None)
-def test_any_flipped_bit_is_refused(bit: int) -> None:
-    assert refused_by_both(flipped(GOOD["permitted"], bit))
 
 
 @given(at=st.integers(0, len(GOOD["refused"]) - 1), count=st.integers(0, 40), put=st.binary(max_size=40))

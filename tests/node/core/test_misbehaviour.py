@@ -13,7 +13,7 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.accuser import PROOFS_OF_RULE_MAX
-from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
+from comity.node.client.forms import ActuationForm, StartForm, StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.core.batches import in_frames
 from comity.node.core.core import CoalitionCore
@@ -21,7 +21,6 @@ from comity.node.core.peer_requests import answer_peer
 from comity.node.facts import versions
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
 from comity.node.views import node_state as views
 from comity.protocol.bodies.execution import Item, ItemClass
@@ -38,40 +37,15 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, still, until
+from stepping import step, submit
 from stories import permit_of
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 
-pytestmark = pytest.mark.usefixtures("gossip")
-
 
 @pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
+def autojump(autojump_clock: trio.testing.MockClock, gossip: object) -> trio.testing.MockClock:
+    """Tests with running nodes have virtual time, and run with and without gossip."""
     return autojump_clock
-
-
-def step(output: str) -> StepForm:
-    return StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(asset=output)],
-    )
-
-
-async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
-    credential = world[node.name].credentials["automation/main"][1].id
-    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential)
-    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
-    intent = bytes.fromhex(answer.intent)
-
-    def settled() -> bool:
-        pursuit = node.core.requester.pursuit(intent)
-        return pursuit is not None and pursuit.standing != "asking"
-
-    await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 def second_vote(core: CoalitionCore, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
@@ -105,7 +79,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         liar = next(member for member in sorted(permitted_by(north, answer)) if member != NORTH)
         twin = second_vote(north.core, world, answer, liar)
         await north.service.call(lambda: north.core.admit([twin]))
@@ -116,7 +90,7 @@ async def test_who_is_shown_two_votes_proves_it_to_everybody(autojump: object) -
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "voted_twice"
         assert liar in caught.value.message
-        again = await decided(north, world, step("plain/a"))
+        again = await submit(north, world, step("plain/a"))
         assert again.intent == answer.intent
         await until(lambda: liar not in permitted_by(north, again))
         await north.service.call(lambda: start(north, again))
@@ -154,7 +128,7 @@ async def test_own_contradictions_are_told_to_the_operator_only(autojump: object
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         twin = second_vote(north.core, world, answer, NORTH)
         await north.service.call(lambda: north.core.admit([twin]))
         assert proofs(north) == []
@@ -165,7 +139,7 @@ async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         liar = next(member for member in sorted(permitted_by(north, answer)) if member != NORTH)
         twin = second_vote(north.core, world, answer, liar)
         await north.service.call(lambda: north.core.admit([twin]))
@@ -273,7 +247,7 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
 
     async with running(world) as nodes:
         north = nodes[NORTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         output = answer.outputs[0]
         started = await north.service.call(lambda: start(north, answer))
         form = ActuationForm(
@@ -362,7 +336,7 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
     world = World(FOUR)
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         assert not spoken_against(north, answer)
         credential = world[NORTH].credentials["automation/main"][1].id
         await south.service.call(lambda: south.core.publish([world[NORTH].revoke(credential)]))
@@ -370,7 +344,7 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
         with pytest.raises(Refused) as caught:
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "adverse_held"
-        again = await decided(north, world, step("plain/a"))
+        again = await submit(north, world, step("plain/a"))
         await until(lambda: decisions.answer(north.core, bytes.fromhex(again.intent)).outcome == "refuse")
 
 
@@ -386,7 +360,7 @@ async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> 
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        answer = await decided(north, world, step("plain/a"))
+        answer = await submit(north, world, step("plain/a"))
         made = world[NORTH].actuate(permit_of(world, world[NORTH].intent("plain/a", run="elsewhere")))
         await north.service.call(lambda: north.core.admit([made]))
         assert north.store.heads(f"{NORTH}/plain/a") == []

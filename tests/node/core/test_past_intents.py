@@ -8,34 +8,22 @@ import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines import requester
-from comity.node.client.forms import OutputForm, StepForm
+from comity.node.client.forms import OutputForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import node_state as views
 from comity.node.views.waiting_list import waiting
 from comity.protocol.bodies.execution import Ask, Observation, Permit, ScopeEpoch
-from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
+from stepping import defaults, step
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
 
 async def submit(
     node: RunningNode, world: World, output: str = "plain/a", *more: str, together: bool = False
 ) -> bytes:
-    form = StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(each) for each in (output, *more)],
-        together=together,
-    )
-    defaults = credentials_and_tickets.Defaults(
-        purpose="care", credential=world[NORTH].credentials["automation/main"][1].id
-    )
-    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
+    form = step(output, outputs=[OutputForm(name) for name in (output, *more)], together=together)
+    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, NORTH)))
     return bytes.fromhex(answer.intent)
 
 

@@ -2,41 +2,25 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
 import trio
 
 from comity.attestation.machines.requester import HURRIES_MAX
-from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.forms import StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
 from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, until
+from stepping import defaults, step
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
 pytestmark = pytest.mark.usefixtures("gossip")
 
 
-def form(output: str, *inputs: str) -> StepForm:
-    return StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(output)],
-        inputs=[InputForm(name) for name in inputs],
-    )
-
-
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
-    credential = world[node.name].credentials["automation/main"][1].id
-    defaults = credentials_and_tickets.Defaults(purpose="care", credential=credential)
-    answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults))
+    answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults(world, node.name)))
     return bytes.fromhex(answer.intent)
 
 
@@ -53,7 +37,7 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: tri
         for name in (SOUTH, BOARD):
             await nodes[name].stop()
         north = nodes[NORTH]
-        intent = await submit(north, world, form("plain/a"))
+        intent = await submit(north, world, step("plain/a"))
         await until(lambda: standing(north, intent) == "held")
         for name in (SOUTH, BOARD):
             again = nodes[name].reborn()
@@ -77,7 +61,7 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
             node = nodes[name]
             node.core.voter._started = 2**40
         north = nodes[NORTH]
-        intent = await submit(north, world, form("plain/a"))
+        intent = await submit(north, world, step("plain/a"))
         await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(300):
             await until(lambda: standing(north, intent) == "permitted", within_s=600)
@@ -99,7 +83,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(
         from comity.node.client.forms import ActuationForm, StartForm
 
         north, south = nodes[NORTH], nodes[SOUTH]
-        intent = await submit(north, world, form("plain/a"))
+        intent = await submit(north, world, step("plain/a"))
         await until(lambda: standing(north, intent) == "permitted")
         started = await north.service.call(
             lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a"))
@@ -108,7 +92,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(
         await north.service.call(lambda: actuations.actuate(north.core, made))
         if kept:
             # North's next step rests on it, so South sees it with the ask.
-            after = await submit(north, world, dataclasses.replace(form("plain/b", "plain/a")))
+            after = await submit(north, world, step("plain/b", "plain/a"))
             await until(lambda: standing(north, after) == "permitted")
         assert isinstance(south.store, MemoryStore)
         await south.service.fetch_head(f"{NORTH}/plain/a", "")
@@ -137,7 +121,7 @@ async def test_the_first_vote_after_return_knows_what_was_missed(
         again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
         await nursery.start(again.run)
         north = nodes[NORTH]
-        intent = await submit(north, world, form("plain/a"))
+        intent = await submit(north, world, step("plain/a"))
         await until(lambda: standing(north, intent) == "refused")
         votes = [r for r in again.store.of_kind("vote") if r.header.member == SOUTH]
         first = again.core.holdings.get(min(votes, key=lambda r: r.header.at).id)
@@ -159,7 +143,7 @@ async def test_who_reaches_the_requester_alone_votes_on_nothing(
         north = nodes[NORTH]
         again.transport.set_peers([north.peer])
         await nursery.start(again.run)
-        intent = await submit(north, world, form("plain/a"))
+        intent = await submit(north, world, step("plain/a"))
         with trio.move_on_after(120):
             await until(lambda: standing(north, intent) == "permitted", within_s=600)
         assert standing(north, intent) == "held"
