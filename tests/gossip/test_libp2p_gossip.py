@@ -406,7 +406,7 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     victim = str(transport(south)._host.get_id())
     with trio.fail_after(DEADLINE_S):
         while not port(south).failures:
-            await trio.lowlevel.checkpoint()
+            await trio.testing.wait_all_tasks_blocked(0.01)
     assert failed == ["failed"]
     assert await north.ask(south, b"still") == b"still"
     await until_heard(north, ear, b"after")

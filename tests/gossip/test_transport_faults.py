@@ -53,7 +53,10 @@ async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> N
 
 
 @pytest.mark.slow
-async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(noise: Road) -> None:
+async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
+    noise: Road, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.gossip.libp2p_transport.PAUSE_S_MAX", 0.4)
     north = await noise.start("north", echo)
     twins = [await noise.start("south", echo) for _ in range(2)]
     north.transport.set_peers([Peer(twins[0].name, twins[0].key)])

@@ -23,8 +23,8 @@ MIB = 1_048_576
 FORMS = forms()
 SHORT_MAP = 16
 """Entries from which on a map's head has more than one byte."""
-EXAMPLES = settings(max_examples=8)
-"""For each of sixty forms; the thorough profile is for laws of one type."""
+EXAMPLES, THOROUGH_EXAMPLES = 4, 8
+"""For each of a hundred forms, which share one codec. The thorough profile is for laws of one type."""
 
 
 def fields_of(form: type[Form]) -> tuple[mi.Field, ...]:
@@ -130,10 +130,10 @@ def test_every_body_is_salted_and_can_name_critical_fields() -> None:
 
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
 @pytest.mark.mostly_slow(3)
-def test_what_holds_of_every_value_of_a_form(form: type[Form]) -> None:
+def test_what_holds_of_every_value_of_a_form(form: type[Form], *, thorough: bool) -> None:
     """To draw a value costs more than to check a law: each value is held against all of them."""
 
-    @EXAMPLES
+    @settings(max_examples=THOROUGH_EXAMPLES if thorough else EXAMPLES)
     @given(of_form(form), st.data())
     def holds(value: Form, data: st.DataObject) -> None:
         plain: Any = decode_value(encode(value), MIB)

@@ -299,9 +299,8 @@ async def test_a_node_votes_on_what_it_asks() -> None:
         assert (decline["frame"], decline["code"]) == ("problem", "frame_wrong")
 
 
-@pytest.mark.parametrize(
-    "payload",
-    [
+async def test_what_is_no_request_is_a_problem() -> None:
+    payloads = [
         b"",
         b"\xc0",
         forms.encode({"frame": "unheard"}),
@@ -309,15 +308,13 @@ async def test_a_node_votes_on_what_it_asks() -> None:
         forms.encode({"frame": "offer", "records": [b"no record"]}),
         forms.encode({"frame": "fetch", "ids": [b"short"]}),
         b"\x82" + forms.encode({"frame": "feed"})[1:] + forms.encode("after") + b"\xcc\x01",
-    ],
-)
-async def test_what_is_no_request_is_a_problem(payload: bytes) -> None:
-    meeting = Meeting()
-    async with meeting.connected() as asking:
-        answer = forms.decode(await asking.payload(payload))
-        assert (answer["frame"], answer["code"]) == ("problem", "frame_wrong")
-        # The stream is as good as before; a field that is not known is passed over.
-        assert (await asking.request("feed", unheard=1))["frame"] == "page"
+    ]
+    async with Meeting().connected() as asking:
+        for payload in payloads:
+            answer = forms.decode(await asking.payload(payload))
+            assert (answer["frame"], answer.get("code")) == ("problem", "frame_wrong"), payload
+            # The stream is as good as before; a field that is not known is passed over.
+            assert (await asking.request("feed", unheard=1))["frame"] == "page", payload
 
 
 async def test_more_requests_than_a_node_answers_at_once_are_busy() -> None:

@@ -11,7 +11,9 @@ import json
 import random
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import nullcontext
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -42,6 +44,7 @@ with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(str(HERE))
     forms: Any = import_module("reader_forms")
     reader: Any = import_module("reader")
+    reader_records: Any = import_module("reader_records")
     writer: Any = import_module("writer")
     cases: Any = import_module("written_cases")
 
@@ -50,6 +53,24 @@ ROOTS = STORY.roots()
 GOOD = {"permitted": STORY.bundle().encoded(), "refused": STORY.refusal_bundle().encoded()}
 EITHER = pytest.mark.parametrize("name", GOOD)
 FLIPS = 150
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _read_once() -> Iterator[None]:
+    """The bundles share most of their records, and the reader decodes slowly. A failure is not remembered."""
+    read_body, with_bodies = reader_records.read_body, {}
+
+    def remembered(record: Any) -> Any:
+        parts = (record.signed, record.body_bytes, *record.signatures)
+        if parts not in with_bodies:
+            with_bodies[parts] = read_body(record)
+        return with_bodies[parts]
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(reader, "read_record", cache(reader.read_record))
+        for module in (reader, reader_records):
+            patched.setattr(module, "read_body", remembered)
+        yield
 
 
 def said_by_the_reader(data: bytes, roots: Any) -> str:

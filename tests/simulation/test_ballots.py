@@ -9,15 +9,12 @@ import os
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
 from random import Random
-from typing import Any
 
 import pytest
 
 from ballot_storms import STORM_S, Ballots, world_of
 from comity.attestation.authority import epochs as epochs_module
-from comity.attestation.authority import verification as verification_module
 from comity.attestation.authority.epochs import faults_tolerated
 from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.machines import next_epoch as succession_module
@@ -25,25 +22,12 @@ from comity.node.core import peer_requests as answering_module
 from comity.node.core.core import CoalitionCore
 from comity.node.core.next_epoch import Choosing
 from comity.protocol.exchange.frames import PageFrame
-from comity.protocol.writing import body_decoding as records_module
-from comity.protocol.writing import envelope as envelope_module
-from comity.protocol.writing.encoding import decode
 
 SEEDS, THOROUGH_SEEDS = 30, 1_000
 BACK_S = 10.0
 """Seconds after the storm in which everybody comes back."""
 CHOSEN_S = 60.0
 """Seconds within which a signed draft is chosen once messages get through."""
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _read_once() -> Any:
-    """Most of the work is to read and verify records, and each member does that with the same ones."""
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(verification_module, "verify_signature", cache(verification_module.verify_signature))
-        for module in (envelope_module, records_module):
-            patched.setattr(module, "decode", cache(decode))
-        yield
 
 
 def told(seed: int) -> Ballots:

@@ -72,12 +72,13 @@ def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
 
 @pytest.mark.slow
 def test_a_storm_is_the_same_every_time() -> None:
-    traces = []
-    for seed in (3, 3, 4):
+    def trace(seed: int, seconds: float) -> str:
         town = told(seed)
-        town.run(60.0)
-        traces.append(town.trace)
-    assert traces[0] == traces[1] != traces[2]
+        town.run(seconds)
+        return town.trace
+
+    assert trace(3, 60.0) == trace(3, 60.0)
+    assert trace(3, 10.0) != trace(4, 10.0)
 
 
 # Faults that are planted, to see that they are found

@@ -15,9 +15,13 @@ from comity.protocol.deciding.editions import Edition, engine_for
 from conformance import build
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
+OLDEST, *BETWEEN, NEWEST = Edition
+PINNED = pytest.mark.thorough("test_engine_ids_are_held pins the vectors and results of this edition")
 
 
-@pytest.mark.parametrize("edition", Edition)
+@pytest.mark.parametrize(
+    "edition", [OLDEST, *(pytest.param(edition, marks=PINNED) for edition in BETWEEN), NEWEST]
+)
 @pytest.mark.slow
 def test_vectors_are_those_that_the_builder_makes(edition: Edition) -> None:
     assert build(edition).encoded() == vectors(edition)

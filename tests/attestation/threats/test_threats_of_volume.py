@@ -96,7 +96,7 @@ def permit_body(organization: Any, permit: SignedRecord) -> Any:
     "columns", [pytest.param((), marks=pytest.mark.thorough("the case with columns is larger")), COLUMNS]
 )
 def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
-    world = World()
+    world = World((NORTH, SOUTH))
     north = world[NORTH]
     names = [f"plain/asset_number_{n}" for n in range(CLASSES_MAX)]
     pursuit = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))

@@ -172,8 +172,6 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
 async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    # Those of tests before this one, which are held so that their number stays.
-    pursuits_alive()
     world = World()
     async with running(world) as nodes:
         north = nodes[NORTH]

@@ -51,9 +51,11 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: tri
 
 @pytest.mark.mostly_slow(2)
 async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
-    autojump_clock: trio.testing.MockClock,
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A liar cannot use up the asks of an intent: after a few early ones they come with growing pauses."""
+    # Idle pulls would take most of the processor's time.
+    monkeypatch.setattr("comity.node.core.service.PULL_EVERY_S", 30.0)
     world = World()
     async with running(world) as nodes:
         await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
@@ -64,7 +66,7 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
         intent = await submit(north, world, step("plain/a"))
         await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(300):
-            await until(lambda: standing(north, intent) == "permitted", within_s=600)
+            await trio.sleep_forever()
         pursuit = north.core.requester.pursuit(intent)
         assert pursuit is not None
         # 10, 20, 40, 80 and 160 seconds, after the early ones.
@@ -145,7 +147,7 @@ async def test_who_reaches_the_requester_alone_votes_on_nothing(
         await nursery.start(again.run)
         intent = await submit(north, world, step("plain/a"))
         with trio.move_on_after(120):
-            await until(lambda: standing(north, intent) == "permitted", within_s=600)
+            await trio.sleep_forever()
         assert standing(north, intent) == "held"
         assert not again.core.voter.votes(again.core.clock.now())
         assert north.core.requester.pursuit(intent).declined[SOUTH] == "starting"

@@ -1,0 +1,23 @@
+"""Work that all members of a simulation would repeat."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+
+import pytest
+
+from comity.attestation.authority import verification as verification_module
+from comity.protocol.writing import body_decoding as records_module
+from comity.protocol.writing import envelope as envelope_module
+from comity.protocol.writing.encoding import decode
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _read_once() -> Iterator[None]:
+    """Most of the work is to read and verify records, and each member does that with the same ones."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(verification_module, "verify_signature", cache(verification_module.verify_signature))
+        for module in (envelope_module, records_module):
+            patched.setattr(module, "decode", cache(decode))
+        yield
