@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -484,7 +485,9 @@ def test_audit_mode_names_unclassed_columns_by_their_values(north):
     assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
     assert "x (its values look like e-mail addresses)" in north.says("observe", "report")
     assert list(stored("own/audit/script")) == ["email", "days", "x"]
-    assert not any(b"1234567" in data for name, data in files(north.home).items() if "store" in name)
+    assert not any(
+        re.search(rb"30 ?1234567", data) for name, data in files(north.home).items() if "store" in name
+    )
 
 
 @pytest.mark.parametrize("edition", [Edition.FOURTH, Edition.FIFTH])

@@ -41,10 +41,11 @@ def test_a_signal_reaches_the_command_and_its_end_is_told(
     node: FakeNode, bench: Bench, number: signal.Signals
 ) -> None:
     bench.work.write_text(
-        "import signal, sys\n"
+        "import select, signal, sys\n"
         f"signal.signal({int(number)}, lambda *_: sys.exit(40))\n"
         "print('ready', flush=True)\n"
-        "while True:\n    signal.pause()\n"
+        # `signal.pause` would miss a signal that comes just before it.
+        "while True:\n    select.select([], [], [], 0.1)\n"
     )
     process = bench.start()
     assert process.stdout is not None

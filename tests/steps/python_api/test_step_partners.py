@@ -24,7 +24,9 @@ def test_a_partner_reads_what_a_script_has_published(tmp_path, monkeypatch):
         (version,) = copy("secret_patients", "released", **ours).versions
         assert version.columns_withheld == ("secret_name",)
         assert north.version("released", "home")["digest"] == north.version("released", "study")["digest"]
-        assert not any(b"secret_patients" in data or b"Ada" in data for data in files("shared").values())
+        assert not any(
+            b"secret_patients" in data or NAMES[0].encode() in data for data in files("shared").values()
+        )
 
         assert copy(RELEASED, "pooled", **theirs).versions[0].columns == ("days",)
         lineage = institute.reader().lineage("pooled")["actuations"]

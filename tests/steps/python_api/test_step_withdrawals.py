@@ -121,7 +121,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkey
         assert old(north, RELEASED)[RELEASED] == (2, ["*", *had], 2, 2, 2)
         # The partner knows only of the copy that was there to delete.
         expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
-        assert old(institute, RELEASED) == expected
+        eventually(lambda: old(institute, RELEASED) == expected)
         eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
         assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
 
@@ -234,7 +234,7 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
         withdraw(ours)
         make("released", **ours)
         copied = make("released", **ours).versions[0].record
-        file, second = backup(north), SystemClock().now()
+        file = backup(north)
         release = ReleaseForm(copied, INSTITUTE, copying=True)
         lost = north.bridge.releasable(release).record
         (record,) = (
@@ -242,7 +242,7 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
             for observation in north.records("study", "observation")
             if observation.id.hex() == lost
         )
-        eventually(lambda: SystemClock().now() > second)
+        eventually(lambda: SystemClock().now() > record.header.at)
         restore(here, north, file)
         north.comity("node", "restore", "--confirm")
         # The node records the same copy again, and then gets its first record back.

@@ -214,10 +214,12 @@ def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
 
 
 READER = """
-import sys, duckdb
+import select, sys, duckdb
 path, last = sys.argv[1], int(sys.argv[2])
 seen = set()
 while last not in seen:
+    # Without a pause, the writer would seldom find the file free.
+    select.select([], [], [], 0.01)
     try:
         with duckdb.connect(path, read_only=True) as connection:
             rows = connection.execute("SELECT n, count(*) FROM released GROUP BY n").fetchall()
