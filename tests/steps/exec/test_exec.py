@@ -89,6 +89,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     bench.intent.write_text(plain)
     assert bench.run().status == 0
     assert bench.released.read_text().replace('"', "").split() == ["time", "1", "2", "3", "4"]
+    assert [version.read_text() for version in kept_versions(bench.released)] == [PATIENTS]
 
 
 def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:
@@ -126,15 +127,6 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
         check=False,
     )
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
-
-
-@pytest.mark.slow
-def test_the_version_before_is_kept(bench: Bench) -> None:
-    for added in ("", " + '4,4\\n'"):
-        bench.work.write_text(bench.work.read_text().replace("(rows)", f"(rows{added})"))
-        assert bench.run().status == 0
-    (version,) = kept_versions(bench.released)
-    assert version.read_text() == PATIENTS
 
 
 def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: Bench) -> None:
