@@ -110,13 +110,15 @@ def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
     assert "Withheld columns: patient_id, work_email." in Path("report/report.html").read_text()
 
 
-@pytest.mark.parametrize(
-    ("line", "column", "values"),
-    [
+LINES = {
+    "columns": [
         ('drop = ["fälle 2024"]', "Fälle 2024", None),
         ('drop = ["*ward"]', "ward", None),
         ('drop = ["ward"]\ncolumns = { ward = "plain", gone = "plain" }', "ward", None),
         ('drop = ["class:place"]\ncolumn_classes = { place = ["ward"] }', "ward", None),
+        ('column_classes = { plain = ["work_email"] }', "work_email", list(PEOPLE.work_email)),
+    ],
+    "values": [
         ('mask = { "Fälle 2024" = 0 }', "Fälle 2024", [0] * 6),
         ('mask = { ward = "nicht \\"öffentlich\\", (0)" }', "ward", ['nicht "öffentlich", (0)'] * 6),
         ('mask = { "class:personal" = "0" }', "work_email", ["0"] * 6),
@@ -124,23 +126,30 @@ def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
         ('generalize = { "Fälle 2024" = { step = 10 } }', "Fälle 2024", [10, 10, 20, 20, 30, 0]),
         ("generalize = { patient_id = { first = 1 } }", "patient_id", ["p"] * 6),
         ('mask = ["class:personal"]\ngeneralize = { patient_id = { first = 1 } }', "patient_id", ["p"] * 6),
+    ],
+    "rows": [
         ('without_flagged = ["gone"]', "ward", list("aabbc")),
         ('without_listed = { patient_id = { list = "list", within_days = 3 } }', "ward", list("aaabb")),
         ('only_listed = { patient_id = "list" }', "ward", ["c"]),
         ('min_group = { by = "ward", size = 3, distinct = "patient_id" }', "ward", list("aaa")),
         ('min_group = { by = ["ward", "gone"], size = 2 }', "ward", list("aabb")),
         ('min_count = { "Fälle 2024" = 24 }', "ward", list("bb")),
-        ('column_classes = { plain = ["work_email"] }', "work_email", list(PEOPLE.work_email)),
     ],
-)
-def test_a_line_does_what_it_says(north, reader, line, column, values):
-    publish(north, line)
-    make(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
-    table = exported()
-    assert table.get(column) == values
-    assert "p1@mail" not in str(table)
-    if line.startswith(("without_listed", "min_group")):
-        assert reader.rows("from export") == list(zip(*table.values(), strict=True))
+}
+"""Each line with a column of the export and its values."""
+
+
+@pytest.mark.parametrize("restricted", LINES)
+def test_a_line_does_what_it_says(north, reader, restricted):
+    for line, column, values in LINES[restricted]:
+        publish(north, line)
+        if "_listed" in line:
+            make(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
+        table = exported()
+        assert table.get(column) == values, line
+        assert "p1@mail" not in str(table), line
+        if line.startswith(("without_listed", "min_group")):
+            assert reader.rows("from export") == list(zip(*table.values(), strict=True)), line
 
 
 @pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
@@ -300,34 +309,36 @@ def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
     assert "was kept. A stricter policy is in force now" in north.says("why", "feed.ward")
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "words"),
-    [
-        ('= "outgoing"', '= "outgoign"', "7.*did you mean outgoing"),
-        ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
-        ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
-        ("personal =", "persnal =", "4.*did you mean personal"),
-        ('= "outgoing"', '= "internal"', "export loses a protection .drop patient_id, \\*email.*--yes"),
-        ('"*/export"', '"*/exprot"', "export loses"),
-        ('"*email", ', "", "loses a protection .drop \\*email"),
-        (
-            '= "outgoing"',
-            '= "outgoing"\npseudonymize = ["patient_id"]',
-            "loses a protection .drop patient_id",
-        ),
-        ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
-        ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
-        (
-            '"*/export"',
-            '"*/**"\ndata_class = "internal"\n[[assets]]\npattern = "*/export"',
-            "10.*Move this entry up",
-        ),
-    ],
-)
-def test_a_mistake_publishes_nothing(north, old, new, words):
+MISTAKES = [
+    ('= "outgoing"', '= "outgoign"', "7.*did you mean outgoing"),
+    ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
+    ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
+    ("personal =", "persnal =", "4.*did you mean personal"),
+    ('= "outgoing"', '= "internal"', "export loses a protection .drop patient_id, \\*email.*--yes"),
+    ('"*/export"', '"*/exprot"', "export loses"),
+    ('"*email", ', "", "loses a protection .drop \\*email"),
+    (
+        '= "outgoing"',
+        '= "outgoing"\npseudonymize = ["patient_id"]',
+        "loses a protection .drop patient_id",
+    ),
+    ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
+    ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
+    (
+        '"*/export"',
+        '"*/**"\ndata_class = "internal"\n[[assets]]\npattern = "*/export"',
+        "10.*Move this entry up",
+    ),
+]
+
+
+def test_a_mistake_publishes_nothing(north):
     exported()
-    write(text=POLICY.replace(old, new))
-    assert re.search(words, north.says("policy", "publish", status=2))
+    for old, new, words in MISTAKES:
+        write(text=POLICY.replace(old, new))
+        assert re.search(words, north.says("policy", "publish", status=2)), new
+    write()
+    assert "in force already" in north.says("policy", "publish")
     assert exported() == USUAL
 
 

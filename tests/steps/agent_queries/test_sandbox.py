@@ -174,6 +174,8 @@ def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) 
     for sql in sorted(statements):
         notes, rows = answer(sql)["notes"], answer(sql, rows=99)["rows"]
         for name in TABLE:
+            if all(name in note["sources"] for note in notes):
+                continue
             other = answer(sql, name, rows=99)["rows"]
             for place, note in enumerate(notes):
                 if sorted(repr(row[place]) for row in rows) != sorted(repr(row[place]) for row in other):

@@ -173,14 +173,20 @@ def in_memory(result: Any) -> tuple[list[Any], int]:
 
 @pytest.mark.slow
 def test_every_way_gives_the_same_table(
-    databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch
+    databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
+    """An ordinary run skips an example with several rows if each obligation has met its column before."""
     monkeypatch.setattr(batches, "LARGE_BYTES", 1)
     monkeypatch.setattr(batches, "BATCH_ROWS", 7)
-    seen = Counter[str]()
+    seen, covered = Counter[str](), set[str]()
     for seed in range(EXAMPLES):
         table, permitted = example(seed)
+        pairs = {str((term.code, term.parameters | {"rows": 0})) for term in permitted.obligations}
+        if len(table) > 1 and pairs <= covered and not thorough:
+            continue
         rows, withheld = in_memory(_restricted_whole(table, permitted))
+        if len(rows) > 1:
+            covered |= pairs
         in_parts = restricted(table, permitted)
         seen["batches"] += isinstance(in_parts.table, batches.Batches)
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.

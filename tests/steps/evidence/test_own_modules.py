@@ -58,10 +58,12 @@ def measure(tmp_path, monkeypatch):
     ],
 )
 def test_an_edit_counts_if_the_code_imports_the_file(measure, tmp_path, text, counted):
+    before = measure(text)
     for name, content in FILES.items():
-        before = measure(text)
         write(tmp_path, {name: content + "\n"})
-        assert (measure(text).digest != before.digest) == bool(before.changed()) == (name in counted), name
+        after = measure(text)
+        assert (after.digest != before.digest) == bool(before.changed()) == (name in counted), name
+        before = after
 
 
 def test_cells_and_archives_count(measure, tmp_path, monkeypatch):

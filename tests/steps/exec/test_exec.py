@@ -95,10 +95,12 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
 def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:
     node.otherwise = restricted(["time"])
     bench.work.write_text(
-        "import json, os, pandas\n"
+        "import csv, json, os\n"
         "allowed = json.loads(os.environ['COMITY_PERMITTED'])['released']['columns']\n"
-        "table = pandas.read_csv(os.environ['COMITY_INPUT_PATIENTS'])\n"
-        "table[allowed].to_csv(os.environ['COMITY_OUTPUT_RELEASED'], index=False)\n"
+        "rows = csv.DictReader(open(os.environ['COMITY_INPUT_PATIENTS']))\n"
+        "with open(os.environ['COMITY_OUTPUT_RELEASED'], 'w') as file:\n"
+        "    for cells in [allowed, *([row[name] for name in allowed] for row in rows)]:\n"
+        "        print(*cells, sep=',', file=file)\n"
     )
     done = bench.run()
     assert done.status == 0, done.errors

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import dagster as dg
@@ -23,6 +21,7 @@ from comity.node.client import NodeError
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.clock import SystemClock
 from comity.steps.storage.port import Slot
+from comity_process import PIPE, ComityProcess
 from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make
 from studies import (
@@ -59,10 +58,10 @@ def declined(*words: object) -> str:
     keyboard, terminal = os.openpty()
     with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
         keys.write(b"n\n")
-        command = [Path(sys.executable).with_name("comity"), *map(str, words)]
-        return subprocess.run(
-            command, stdin=stdin, capture_output=True, text=True, check=False, timeout=60
-        ).stdout
+        process = ComityProcess(
+            list(map(str, words)), os.environ, stdin=stdin.fileno(), stdout=PIPE, stderr=PIPE
+        )
+        return process.communicate(timeout=60)[0]
 
 
 def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:

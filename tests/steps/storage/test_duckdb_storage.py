@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -88,16 +89,23 @@ TAMPERED = {
 }
 
 
-@pytest.mark.parametrize("what", TAMPERED)
-def test_a_table_that_was_changed_is_refused(node: FakeNode, own: Own, what: str) -> None:
+def copy_of(own: Own, folder: Path) -> Own:
+    copy = Own(folder)
+    shutil.copytree(own.path.parent, copy.path.parent)
+    return copy
+
+
+def test_a_table_that_was_changed_is_refused(node: FakeNode, own: Own, tmp_path: Path) -> None:
     made_often(node, own, 1)
     assert shown(own) == 1
     ((name,),) = own.ask("SELECT name FROM comity.versions")
-    own.do("DROP VIEW released")
-    own.do(TAMPERED[what].format(name=name))
-    with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
-    assert caught.value.codes == ["digest_differs"]
+    for what, sql in TAMPERED.items():
+        copy = copy_of(own, tmp_path / what)
+        copy.do(f"DROP VIEW released; {sql.format(name=name)}")
+        with pytest.raises(ReadFailedError) as caught:
+            consumed(node, copy)
+        assert caught.value.codes == ["digest_differs"], what
+    assert len(consumed(node, copy_of(own, tmp_path / "unchanged"))) == 3
 
 
 def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: Own) -> None:
@@ -116,30 +124,31 @@ def test_a_view_that_was_changed_misleads_its_own_users_and_no_step(node: FakeNo
     assert consumed(node, own)["n"].unique() == [1]
 
 
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "UPDATE comity.versions SET sidecar = 'x'::BLOB",
-        "UPDATE comity.versions SET sidecar = repeat('x', 20000000)::BLOB",
-        "UPDATE comity.versions SET name = 'none'",
-        "UPDATE comity.versions SET name = 'x\" UNION SELECT 1 --'",
-        "UPDATE comity.form SET form = 2",
-        "INSERT INTO comity.form VALUES (2)",
-        "ALTER TABLE comity.versions ALTER digest TYPE BLOB",
-        "ALTER TABLE comity.versions DROP sidecar",
-        "DROP TABLE comity.form",
-        "DROP TABLE comity.versions",
-        "CREATE OR REPLACE TABLE comity.versions AS SELECT 1 AS x",
-    ],
-)
+TAMPERED_LISTS = [
+    "UPDATE comity.versions SET sidecar = 'x'::BLOB",
+    "UPDATE comity.versions SET sidecar = repeat('x', 20000000)::BLOB",
+    "UPDATE comity.versions SET name = 'none'",
+    "UPDATE comity.versions SET name = 'x\" UNION SELECT 1 --'",
+    "UPDATE comity.form SET form = 2",
+    "INSERT INTO comity.form VALUES (2)",
+    "ALTER TABLE comity.versions ALTER digest TYPE BLOB",
+    "ALTER TABLE comity.versions DROP sidecar",
+    "DROP TABLE comity.form",
+    "DROP TABLE comity.versions",
+    "CREATE OR REPLACE TABLE comity.versions AS SELECT 1 AS x",
+]
+
+
 def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
-    node: FakeNode, own: Own, sql: str
+    node: FakeNode, own: Own, tmp_path: Path
 ) -> None:
     made_often(node, own, 1)
-    own.do(sql)
-    with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
-    assert "Traceback" not in str(caught.value)
+    for number, sql in enumerate(TAMPERED_LISTS):
+        copy = copy_of(own, tmp_path / str(number))
+        copy.do(sql)
+        with pytest.raises(ReadFailedError) as caught:
+            consumed(node, copy)
+        assert "Traceback" not in str(caught.value), sql
 
 
 def test_code_that_was_planted_in_a_database_reaches_no_other_file(node: FakeNode, own: Own) -> None:
