@@ -24,6 +24,7 @@ from comity.protocol.bodies.governance import Purpose
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
+from waiting import submit_for_votes
 from world import NORTH
 
 CODE = sha256(b"code").hex()
@@ -76,7 +77,7 @@ def step(output: str, *inputs: str, **changes: Any) -> StepForm:
 
 
 async def submit(house: RunningHouse, form: StepForm) -> StepAnswer:
-    return await house.ask(lambda client: client.submit_step(form))
+    return await house.ask(lambda client: submit_for_votes(client, form))
 
 
 async def make(

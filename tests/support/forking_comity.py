@@ -178,13 +178,21 @@ def _prepare_for_tests() -> None:
     shortcuts.measurement.measure_distributions(sys.path)
 
 
-def _run(words: Sequence[str]) -> int:
-    """Run a command, and answer with its exit status."""
+@functools.cache
+def _commands() -> Any:
+    """All commands. Reading their options takes longer than most of them."""
+    from typer.main import get_command
+
     from comity.node.cli.app import app
 
+    return get_command(app)
+
+
+def _run(words: Sequence[str]) -> int:
+    """Run a command, and answer with its exit status."""
     sys.argv = ["comity", *words]
     try:
-        app()
+        _commands()()
     except SystemExit as exc:
         return exc.code if isinstance(exc.code, int) else 0
     finally:

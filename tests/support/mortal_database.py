@@ -31,7 +31,7 @@ from comity.steps.tables import digest as table_digest
 
 RELEASED = Slot(("released",))
 PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
-_used = (table_digest, duckdb_connection.require_duckdb())
+_used = (table_digest, duckdb_connection.require_duckdb(), __import__("pandas"))
 
 
 class Death:

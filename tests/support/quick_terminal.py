@@ -10,7 +10,7 @@ from typing import IO, Any
 from comity_process import PIPE, ComityProcess
 from terminal import COMMAND_S, Terminal, _environment
 
-_PLAIN = re.compile(r"comity [\w ./:=,@-]*")
+_PLAIN = re.compile(r"""comity (?:[\w ./:=,@-]|'[^']*'|"[^"$`\\]*")*""")
 """A command that means the same without a shell."""
 
 

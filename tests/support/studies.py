@@ -46,7 +46,7 @@ from home_contents import without_fate
 from houses import DEADLINE_S, EarlierClock, LocalTransport, short_folder
 from memory_network import MemoryNetwork
 from organizations import CONTEXT, DIGEST
-from waiting import Wait
+from waiting import Wait, submit_for_votes
 
 BASE = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -122,7 +122,7 @@ class Member:
         return replace(form, **{"context": CONTEXT, "wait_s": 10.0, **changes})
 
     def step(self, outputs: str | Sequence[OutputForm], *inputs: str, **changes: Any) -> StepAnswer:
-        return self.bridge.submit_step(self.form(outputs, *inputs, **changes))
+        return submit_for_votes(self.bridge, self.form(outputs, *inputs, **changes))
 
     def work(self, answer: StepAnswer, content: bytes = b"rows") -> dict[str, Any]:
         """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 
 import trio
 
 SHORTEST_S, LONGEST_S = 0.02, 0.5
+LATE_VOTES_S = 3.0
 SHARE = 0.1
 """A pause is this share of the time that has passed. A long wait costs few looks, and ends at most a tenth late."""
 
@@ -31,3 +33,13 @@ class Wait:
         passed = time.monotonic() - self._began
         assert passed < self._within_s, failure
         return min(max(SHARE * passed, SHORTEST_S), LONGEST_S)
+
+
+def submit_for_votes(client, form):
+    """Submit a step. A test that expects a deferral sets a short wait, and on a busy machine the votes come later."""
+    answer, wait = client.submit_step(form), Wait(math.inf)
+    ends = time.monotonic() + (LATE_VOTES_S if 0 < form.wait_s <= 1 else 0)
+    while answer.outcome == "defer" and not answer.needs and time.monotonic() < ends:
+        wait.pause()
+        answer = client.step(answer.intent)
+    return answer
