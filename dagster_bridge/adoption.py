@@ -20,7 +20,7 @@ import msgspec
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
 from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
-from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
+from comity.dagster_bridge.dagster_facts.project_managers import AssetLoader
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.lake_tables import InLake
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
@@ -43,7 +43,7 @@ from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.column_names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
-from comity.steps.storage.port import UNBOUND, FileError, Measured, Slot
+from comity.steps.storage.port import UNBOUND, FileError, MeasuredVersion, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 WHY_CHARS: Final = 300
@@ -72,7 +72,7 @@ class _Version:
 
     asset: str
     partition: str
-    content: Measured
+    content: MeasuredVersion
     notes: Sequence[ColumnNoteForm] = ()
     lake: InLake | None = None
     table: DeclaredTable | None = None
@@ -88,7 +88,7 @@ class _Version:
         )
 
 
-def _content_of(manager: dg.IOManager, context: dg.InputContext) -> Measured | InLake:
+def _content_of(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion | InLake:
     """The content of an input, instead of its value."""
     if (lake := InLake.of(manager, context)) is not None:
         return lake
@@ -204,7 +204,7 @@ def _found(
     # Dagster's selections leave out the external assets that the selected ones read.
     external = {parent for key in chosen for parent in graph.get(key).parent_keys} & graph.external_asset_keys
     keys = sorted(chosen | external)
-    with project_instance() as instance, ValuesThrough(graph, instance, _content_of) as finder:
+    with project_instance() as instance, AssetLoader(graph, instance, _content_of) as finder:
         for number, key in enumerate(keys, 1):
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
@@ -222,7 +222,9 @@ def _found(
             table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
             if table is not None and not table.keeps_asset():
                 table = place = None
-            found: Callable[[str], Measured | InLake] = partial(_content, finder, node.assets_def, key, place)
+            found: Callable[[str], MeasuredVersion | InLake] = partial(
+                _content, finder, node.assets_def, key, place
+            )
             if table is not None:
                 found = partial(table.content, partial(_recorded_as, client, name))
             partitions = _partitions(node.partitions_def, key, instance)
@@ -251,12 +253,12 @@ def _partitions(
 
 
 def _content(
-    finder: ValuesThrough,
+    finder: AssetLoader,
     assets: dg.AssetsDefinition,
     key: dg.AssetKey,
     place: DataPlace | None,
     partition: str,
-) -> Measured | InLake:
+) -> MeasuredVersion | InLake:
     """The content of one partition: in its declared place, or as its IO manager keeps it if it has a value."""
     if place is not None:
         return declared_content(place, partition)[0]
@@ -264,14 +266,14 @@ def _content(
         output = assets.node_def.output_def_named(assets.get_output_name_for_asset_key(key))
         if output.dagster_type.is_nothing:
             return UNBOUND
-    return cast("Measured", finder.load_asset_value(key, partition_key=partition or None))
+    return cast("MeasuredVersion", finder.load_asset_value(key, partition_key=partition or None))
 
 
 def _versions(
     name: str,
     shown: str,
     partitions: Sequence[str],
-    content_of: Callable[[str], Measured | InLake],
+    content_of: Callable[[str], MeasuredVersion | InLake],
     *,
     known: bool,
 ) -> Iterator[_Version | NotAdopted]:
@@ -308,7 +310,7 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
     report["causes"] += msgspec.to_builtins(list(answer.causes))
     report["needs"] += msgspec.to_builtins(list(answer.needs))
     outputs: list[PermittedOutput] = []
-    contents: dict[str, dict[Slot, Measured]] = {}
+    contents: dict[str, dict[Slot, MeasuredVersion]] = {}
     refused: dict[str, list[str]] = {}
     for version in versions:
         try:
@@ -343,7 +345,7 @@ class _NotAdoptableError(Exception):
     """Says why a version may not enter lineage as it is."""
 
 
-def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Measured]:
+def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, MeasuredVersion]:
     """The permit of a version, and its content with the columns as its record names them.
 
     Raises:

@@ -22,7 +22,7 @@ BURST: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class GossipMessage:
     """One message, of at most `NOTICE_BYTES_MAX` bytes, and the node that wrote it."""
 
     author: PeerName
@@ -42,7 +42,7 @@ class Gossip(Protocol):
         """
         ...
 
-    def heard(self) -> trio.MemoryReceiveChannel[Heard]:
+    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         """A channel of the messages that other nodes publish from now on.
 
         There is one listener. A new call ends the channel of the previous call.
@@ -65,7 +65,7 @@ def pace_taken(nodes: int) -> float:
     return 2 / interval_s(nodes)
 
 
-class Allowance:
+class RateLimit:
     """A rate limit for the messages of each author or forwarder: a number per second, and a burst.
 
     Args:
@@ -96,13 +96,13 @@ class Listener:
     """The receiving side of the gossip port, which all adapters share."""
 
     def __init__(self) -> None:
-        self._sending: trio.MemorySendChannel[Heard] | None = None
+        self._sending: trio.MemorySendChannel[GossipMessage] | None = None
         self.dropped = 0
 
-    def heard(self) -> trio.MemoryReceiveChannel[Heard]:
+    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         if self._sending is not None:
             self._sending.close()
-        self._sending, receiving = trio.open_memory_channel[Heard](HEARD_MAX)
+        self._sending, receiving = trio.open_memory_channel[GossipMessage](HEARD_MAX)
         return receiving
 
     def tell(self, author: PeerName, payload: bytes) -> None:
@@ -110,6 +110,6 @@ class Listener:
         if self._sending is None:
             return
         try:
-            self._sending.send_nowait(Heard(author, payload))
+            self._sending.send_nowait(GossipMessage(author, payload))
         except (trio.WouldBlock, trio.BrokenResourceError):
             self.dropped += 1

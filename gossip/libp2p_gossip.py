@@ -26,8 +26,8 @@ from libp2p.pubsub.pubsub import Pubsub
 from libp2p.pubsub.utils import safe_bytes_from_hex
 from libp2p.tools.anyio_service import background_trio_service
 
-from comity.gossip.gossip import Allowance, Heard, Listener, topic_of
-from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, Named
+from comity.gossip.gossip import GossipMessage, Listener, RateLimit, topic_of
+from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, PeerNames
 from comity.gossip.libp2p_coalitions import GossipHost
 from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, foreign_errors
 from comity.protocol.errors import LocalProtocolError, TransportError
@@ -61,7 +61,7 @@ _log = logging.getLogger(__name__)
 Part = TypeVar("Part", rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)
 
 
-class Members(Named, Protocol):
+class Members(PeerNames, Protocol):
     """The connected peers, by their node names and their libp2p names, as the transport knows them."""
 
     def ids_connected(self) -> frozenset[PeerId]: ...
@@ -99,8 +99,8 @@ class OneTopicRouter(GossipSub):
             eclipse_protection_enabled=False,
         )
         self._topic = topic
-        self._controls = Allowance(trio.current_time)
-        self._answers = Allowance(trio.current_time, IDS_MAX)
+        self._controls = RateLimit(trio.current_time)
+        self._answers = RateLimit(trio.current_time, IDS_MAX)
 
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
         """Handle the control messages for our topic, but only as many as a mesh needs.
@@ -279,7 +279,7 @@ class Libp2pGossip:
         self.failures = 0
         self.running: OneTopicPubsub | None = None
 
-    def heard(self) -> trio.MemoryReceiveChannel[Heard]:
+    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         return self._listener.heard()
 
     def publish(self, payload: bytes) -> None:

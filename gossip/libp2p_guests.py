@@ -64,7 +64,7 @@ ADMIT_AGAIN_S: Final = 1.0
 _log = logging.getLogger(__name__)
 
 
-class _Secured:
+class _SecuredConnection:
     """A secured connection. Each of its messages waits for `turn`, and its end raises `TransportError`."""
 
     def __init__(
@@ -87,11 +87,11 @@ class _Secured:
                 await self._conn.write(data[start : start + MAX_PLAINTEXT_LENGTH])
 
 
-async def _send(pipe: _Secured, payload: bytes) -> None:
+async def _send(pipe: _SecuredConnection, payload: bytes) -> None:
     await pipe.write(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
 
 
-async def _next(pipe: _Secured) -> bytes:
+async def _next(pipe: _SecuredConnection) -> bytes:
     """Read a request or an answer. Its writer then waits, so further bytes are an error."""
     data, end = bytearray(), LENGTH_BYTES
     while len(data) < end:
@@ -103,7 +103,7 @@ async def _next(pipe: _Secured) -> bytes:
     return bytes(data[LENGTH_BYTES:])
 
 
-async def _answer(handler: GuestHandler, pipe: _Secured) -> None:
+async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
     while True:
         request = await _next(pipe)
         try:
@@ -118,7 +118,7 @@ async def _answer(handler: GuestHandler, pipe: _Secured) -> None:
 class _Guest:
     """The connections of one admitted guest, and their common pace."""
 
-    def __init__(self, serve: Callable[[_Secured], Awaitable[None]]) -> None:
+    def __init__(self, serve: Callable[[_SecuredConnection], Awaitable[None]]) -> None:
         self._serve = serve
         self._scopes: list[trio.CancelScope] = []
         self._turns = trio.Lock()
@@ -128,7 +128,7 @@ class _Guest:
             self.disconnect(keep=GUEST_CONNECTIONS_MAX - 1)
             self._scopes.append(scope)
             try:
-                pipe = _Secured(conn, self._turn)
+                pipe = _SecuredConnection(conn, self._turn)
                 await pipe.write(WELCOME)
                 await self._serve(pipe)
             finally:
@@ -180,7 +180,9 @@ class Libp2pGuests:
                 self._relays.remove(via)
 
     @contextmanager
-    def _admitted(self, guest_id: PeerId, serve: Callable[[_Secured], Awaitable[None]]) -> Generator[None]:
+    def _admitted(
+        self, guest_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
+    ) -> Generator[None]:
         guests = self._swarm.guests
         guest = guests[guest_id] = _Guest(serve)
         try:
@@ -210,7 +212,7 @@ class Libp2pGuests:
                     if self._inviters.get(guest_id) == (inviter, scope):
                         del self._inviters[guest_id]
 
-    async def _relay(self, inviter: PeerId, guest: _Secured) -> None:
+    async def _relay(self, inviter: PeerId, guest: _SecuredConnection) -> None:
         stream = await open_stream(direct(self._swarm, inviter), [GUEST])
         async with Circuit(stream).used() as pipe, trio.open_nursery() as nursery:
             nursery.start_soon(pipe.copy_to, guest)
@@ -248,7 +250,7 @@ class _Visit:
         self._upgrader = new_upgrader(create_new_key_pair(seed), "noise")
         self._way, self._addresses, self._connect = [peer_id_of(key) for key in keys], addresses, connect
         self._socket: BufferedSocket | None = None
-        self._pipe: _Secured | None = None
+        self._pipe: _SecuredConnection | None = None
         self._asking = trio.Lock()
 
     async def ask(self, payload: bytes, *, timeout_s: float) -> bytes:
@@ -266,7 +268,7 @@ class _Visit:
                     raise VisitError(Fault.UNREACHABLE, f"the node gave no answer in {timeout_s:g} s")
         raise VisitError(Fault.UNREACHABLE, "the node ended the connection without an answer")
 
-    async def open(self) -> _Secured:
+    async def open(self) -> _SecuredConnection:
         fault, reasons = Fault.UNREACHABLE, list[str]()
         for address in self._addresses:
             try:
@@ -286,13 +288,13 @@ class _Visit:
                 reasons.append(f"{address}: no node completes the handshake")
         raise VisitError(fault, "; ".join(reasons) or "the node has no address")
 
-    async def _dial(self, address: str) -> _Secured:
+    async def _dial(self, address: str) -> _SecuredConnection:
         self.close()
         self._socket = BufferedSocket(await self._connect(*parse_address(address)[1:]))
         conn = await self._enter(self._socket, self._way[0], address)
         for peer_id in self._way[1:]:
             conn = await self._enter(conn, peer_id, address)
-        return _Secured(conn)
+        return _SecuredConnection(conn)
 
     async def _enter(self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str) -> ISecureConn:
         with dial_errors(address):

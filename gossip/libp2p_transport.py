@@ -88,7 +88,7 @@ TURNED_AWAY_MIN: Final = 2
 _log = logging.getLogger(__name__)
 
 
-class _Rivals:
+class _DuplicateKeyDetector:
     """Notices that two nodes have one key: their connections take a stream from each other, again and again.
 
     A single node opens a stream only after it gave up the one before.
@@ -133,7 +133,7 @@ class _Contact:
         self.tried: dict[PeerId, float] = {}
         self.scope = trio.CancelScope()
         self.fault: PeerFault | None = None
-        self.rivals = _Rivals()
+        self.rivals = _DuplicateKeyDetector()
         self.turned_away = 0
 
     async def arrival(self, timeout_s: float) -> None:
@@ -241,7 +241,7 @@ class Libp2pTransport:
         self._contacts: dict[PeerName, _Contact] = {}
         self._by_id: dict[PeerId, _Contact] = {}
         self._presence = Presence()
-        self._taken_over = _Rivals()
+        self._taken_over = _DuplicateKeyDetector()
         self._nursery: trio.Nursery | None = None
         own = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
         self.gossip = None if gossip is None else Libp2pGossip(own, self._swarm, gossip, self)

@@ -15,7 +15,7 @@ from typing import Final, Literal
 import structlog
 import trio
 
-from comity.attestation.machines.carrying import Carrier, Collection, Looked
+from comity.attestation.machines.carrying import Carrier, CrossingCheck, PendingVoucher
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.machines.requester_events import AskAgain
@@ -49,7 +49,7 @@ AT_ONCE: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class _Made:
+class _CrossedVersion:
     """An own version, and its crossings from one coalition."""
 
     id: bytes
@@ -59,12 +59,12 @@ class _Made:
 
 
 @dataclass
-class _Border:
+class _VoucherCollector:
     """The node's work between a coalition and one that recognises it."""
 
     upper: Service
     lower: Service
-    _made: list[_Made] = field(default_factory=list[_Made])
+    _made: list[_CrossedVersion] = field(default_factory=list[_CrossedVersion])
     _crossings: dict[tuple[bytes, str], tuple[ToVouch, ...]] = field(
         default_factory=dict[tuple[bytes, str], tuple[ToVouch, ...]]
     )
@@ -130,12 +130,14 @@ class _Border:
                 self._crossings[which] = tuple(crossings_from(core, self.lower.core, intent, groups))
             if crossings := self._crossings.get(which):
                 self._made.append(
-                    _Made(made.id, made.header.at, (body.asset, body.partition, made.header.realm), crossings)
+                    _CrossedVersion(
+                        made.id, made.header.at, (body.asset, body.partition, made.header.realm), crossings
+                    )
                 )
         self._place = filed[-1].place if filed else self._place
         return bool(filed)
 
-    def _still_wanted(self, versions: Sequence[_Made]) -> list[ToVouch]:
+    def _still_wanted(self, versions: Sequence[_CrossedVersion]) -> list[ToVouch]:
         core = self.upper.core
         since = core.clock.now() - RENEWED_DAYS * DAY_S
         wanted = (
@@ -148,7 +150,7 @@ class _Border:
         core, now = self.upper.core, self.upper.core.clock.now()
         open_ones = [
             each
-            for each in core.requester.pursuits()
+            for each in core.requester.tracked_intents()
             if each.standing in UNDECIDED or (each.permit is not None and now < each.permit.body.expires)
         ]
         found = (
@@ -161,7 +163,7 @@ class _Border:
         upper, core = self.upper, self.upper.core
         under_way = await upper.call(self._under_way)
         crossings = list({id(each): each for each in (*under_way, *made)}.values())
-        looked: dict[bytes, Looked] = {}
+        looked: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), AT_ONCE):
             looked |= await upper.call(
                 partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
@@ -184,7 +186,7 @@ class _Border:
         elif made:
             self._pause = 0.0
 
-    def _planned(self, looked: dict[bytes, Looked], doubted: frozenset[bytes]) -> list[Collection]:
+    def _planned(self, looked: dict[bytes, CrossingCheck], doubted: frozenset[bytes]) -> list[PendingVoucher]:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in looked.items():
             if check.objection is not None:
@@ -216,7 +218,7 @@ class _Border:
             self._note(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
             return None
 
-    async def _collect(self, collection: Collection) -> None:
+    async def _collect(self, collection: PendingVoucher) -> None:
         """Ask all members, until a quorum has signed or all have answered."""
         lower, own = self.lower, self.lower.core.identity.member
 
@@ -242,7 +244,7 @@ class _Border:
                 for member in sorted(members):
                     nursery.start_soon(lower.unharmed, member, partial(ask, member))
 
-    def _publish(self, collection: Collection) -> bool:
+    def _publish(self, collection: PendingVoucher) -> bool:
         """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
         if not collection.is_complete:
             self._note(collection.request.statement.entries, collection.lack())
@@ -252,7 +254,7 @@ class _Border:
             self._sign(cleared, collection)
         return cleared is not None
 
-    def _sign(self, cleared: Cleared[Literal["voucher"]], collection: Collection) -> None:
+    def _sign(self, cleared: Cleared[Literal["voucher"]], collection: PendingVoucher) -> None:
         self._note(collection.request.statement.entries, None)
         self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
 
@@ -265,7 +267,7 @@ class _Border:
             log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
 
 
-def _taken(collection: Collection, member: str, answer: object) -> AskVoucherFrame | None:
+def _taken(collection: PendingVoucher, member: str, answer: object) -> AskVoucherFrame | None:
     try:
         frame = decode_answer(answer if isinstance(answer, bytes) else b"")
     except DecodeError:
@@ -275,7 +277,7 @@ def _taken(collection: Collection, member: str, answer: object) -> AskVoucherFra
 
 async def carry(service: Service) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
-    core, borders = service.core, dict[CoalitionCore, _Border]()
+    core, borders = service.core, dict[CoalitionCore, _VoucherCollector]()
     called, changed, looked_at = service.vouchers_wanted(), None, 0.0
     while True:
         is_called, called = called.is_set(), service.vouchers_wanted()
@@ -287,7 +289,9 @@ async def carry(service: Service) -> None:
         ):
             changed, looked_at = service.governance_changed(), trio.current_time()
             lower = await service.call(carried_from, core) if service.beside else []
-            borders = {each: borders.get(each) or _Border(service, service.of(each)) for each in lower}
+            borders = {
+                each: borders.get(each) or _VoucherCollector(service, service.of(each)) for each in lower
+            }
         waiting = await service.call(_waiting, core) if is_called else []
         for border in borders.values() if not core.is_set_back else ():
             await service.unharmed("this node", partial(border.go_on, is_called=is_called))
@@ -303,5 +307,5 @@ def _waiting(core: CoalitionCore) -> list[bytes]:
 
 
 def _ask(core: CoalitionCore, intent: bytes) -> None:
-    if (pursuit := core.requester.peek(intent)) is not None and not pursuit.asks:
+    if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
         core.request(AskAgain(intent))

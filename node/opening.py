@@ -17,7 +17,7 @@ from comity.attestation.machines.holdings import Admission
 from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.covered_asset_notes import ReachKeeper, reach_of
+from comity.node.coalition.covered_asset_notes import CoveredAssetsKeeper, reach_of
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
 from comity.node.core.coalitions import set_back
@@ -207,7 +207,7 @@ def problem_in(error: BaseException) -> str:
 class _HomeCore(WatchedCore):
     """A core that notes its reach in the home."""
 
-    keeper: ReachKeeper | None = None
+    keeper: CoveredAssetsKeeper | None = None
 
     def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
         admission = super()._admission(offered, source)
@@ -309,7 +309,7 @@ def build_core(
     if not house.is_past and not house.is_for_command:
         core.resume()
     follow_restores(core.restored, house.home)
-    core.keeper = ReachKeeper(house.home)
+    core.keeper = CoveredAssetsKeeper(house.home)
     core.has_left = house.home.left.exists
     core.observed = SignedAuditMode(house.home)
     _connect_clearance(core, house.home)

@@ -28,14 +28,14 @@ from comity.node.api.socket_server import serve_on_socket
 from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.covered_asset_notes import reach_of, write_note
-from comity.node.coalition.invitations import Hosting, Invitations
+from comity.node.coalition.invitations import Invitations, InvitingCoalition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import Reach
-from comity.node.core.gossiping import Gossiping
+from comity.node.core.gossiping import GossipTask
 from comity.node.core.outside_witness import OutsideWitness
-from comity.node.core.peers import Attendance
+from comity.node.core.peers import PeerTracker
 from comity.node.core.service import Service
-from comity.node.core.witnessing import Witnessing
+from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
@@ -65,7 +65,7 @@ from comity.protocol.errors import ComityError, ConfigError, StoreError
 if TYPE_CHECKING:
     from comity.node.api.context import RequestContext
     from comity.node.notify.notifications import Notifier
-    from comity.node.page.app import Page, Shown
+    from comity.node.page.app import Page, ShownCoalition
 
 __all__ = ["HomeContents", "MakeTransport", "Ready", "libp2p_transport", "read_home_contents", "run_node"]
 
@@ -240,9 +240,9 @@ class _Part:
 
     upkeep: Upkeep
     transport: WatchedTransport
-    attendance: Attendance
+    attendance: PeerTracker
     watch: Watch
-    witnessing: Witnessing
+    witnessing: WitnessTask
 
 
 @dataclass
@@ -267,8 +267,8 @@ class _Node:
     _services: dict[Home, Service] = field(default_factory=dict[Home, Service])
     _parts: dict[Service, _Part] = field(default_factory=dict[Service, _Part])
     _desks: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
-    _shown: dict[str, Shown] = field(default_factory=dict[str, "Shown"])
-    _hostings: dict[str, Hosting] = field(default_factory=dict[str, Hosting])
+    _shown: dict[str, ShownCoalition] = field(default_factory=dict[str, "ShownCoalition"])
+    _hostings: dict[str, InvitingCoalition] = field(default_factory=dict[str, InvitingCoalition])
     _has_no_port: bool = False
     _served: trio.Event = field(default_factory=trio.Event)
     _joining: trio.Lock = field(default_factory=trio.Lock)
@@ -361,18 +361,18 @@ class _Node:
         part = _Part(
             Upkeep(house, core, service, transport),
             transport,
-            Attendance(core.clock),
+            PeerTracker(core.clock),
             Watch(service),
-            Witnessing(service, outside, by_partners=house.config.witness_partners),
+            WitnessTask(service, outside, by_partners=house.config.witness_partners),
         )
         self._parts[service] = part
         await self.nursery.start(self._run_part, house, service)
-        self._hostings[core.coalition.hex()] = Hosting(service, transport, part.upkeep.addresses)
+        self._hostings[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
         self._desks[core.coalition] = self._desk(service)
         if house.config.page_listen:
-            from comity.node.page.app import Shown
+            from comity.node.page.app import ShownCoalition
 
-            self._shown[core.coalition.hex()] = Shown(
+            self._shown[core.coalition.hex()] = ShownCoalition(
                 service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners, self.site
             )
 
@@ -408,7 +408,7 @@ class _Node:
         self._has_no_port = False
         await nursery.start(service.run, transport)
         if transport.gossip is not None and config.gossip:
-            await nursery.start(Gossiping(service, transport.gossip).run)
+            await nursery.start(GossipTask(service, transport.gossip).run)
         nursery.start_soon(part.watch.run)
         if notifier is not None:
             nursery.start_soon(self._notify, notifier)
@@ -424,7 +424,7 @@ class _Node:
         service.replying = partial(self.site.reply, service)
         await self.site.follow(service)
 
-    async def _witness(self, witnessing: Witnessing) -> None:
+    async def _witness(self, witnessing: WitnessTask) -> None:
         # The witnesses of one coalition may be the members of another.
         await self._served.wait()
         await witnessing.run()
@@ -499,10 +499,10 @@ class _Node:
 
     def _desk(self, service: Service) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
-        from comity.node.api.context import RequestContext, Surroundings
+        from comity.node.api.context import ApiDependencies, RequestContext
 
         part = self._parts[service]
-        around = Surroundings(
+        around = ApiDependencies(
             self.house.config,
             self.house.tokens,
             part.upkeep.addresses,

@@ -23,7 +23,7 @@ from comity.node.intents.runs.audit_mode import note_alive
 from comity.node.intents.runs.holding_runs import withdraw_overtaken
 from comity.node.intents.work.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
 from comity.node.maintenance.audit_mode import follow_audit_mode
-from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
+from comity.node.maintenance.home_coalition import GovernanceRecords, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
 from comity.node.opening import HomeContents, note_reach
 from comity.node.store.rows import DAY_S
@@ -99,7 +99,7 @@ class Upkeep:
 
     async def _keep_coalition(self) -> None:
         """Write epochs learned from other members into the home, so that its files match what the node decides by."""
-        learned = await self.service.call(lambda: Learned.by(self.core))
+        learned = await self.service.call(lambda: GovernanceRecords.by(self.core))
         if learned is None:
             return
         try:

@@ -54,7 +54,7 @@ CALLS: Mapping[str, tuple[int, str]] = {
     "Cause": (0, CAUSES),
     "Need": (0, NEEDS),
     "Decline": (1, DECLINES),
-    "Declined": (2, DECLINES),
+    "VoterAbstained": (2, DECLINES),
     "DeclineFrame": (0, DECLINES),
     "Fault": (0, DECLINES),
     "ProblemFrame": (0, PROBLEMS),

@@ -23,7 +23,7 @@ from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.writing.identifiers import pattern_matches, pattern_within
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
-Relied: TypeAlias = Mapping[bytes, AnyRecord]
+ReliedRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ def links_from(
 
 
 def read_chain(
-    start: bytes, relied: Relied, epoch: EpochState, taxonomy: Taxonomy, t: int
+    start: bytes, relied: ReliedRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
 ) -> Chain | Finding:
     """Follow a chain through the records that an ask names.
 
@@ -174,7 +174,7 @@ def bound_problem(chain: Chain, action: str, asset: str, realm: str, purpose: st
 
 
 def ticket_for(
-    intent: VerifiedRecord[Intent], chain: Chain, relied: Relied, t: int
+    intent: VerifiedRecord[Intent], chain: Chain, relied: ReliedRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
     """The launch ticket that covers an intent. None if the node's own key holds the credential.
 

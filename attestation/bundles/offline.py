@@ -26,9 +26,9 @@ from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.judge import code_counted, judge
 from comity.attestation.judgement.lineage import Certificates, actuation_problem
-from comity.attestation.judgement.recognition import Vouching, vouchings
+from comity.attestation.judgement.recognition import VouchedOrigins, vouchings
 from comity.attestation.judgement.reporting_rights import links_above
-from comity.attestation.judgement.reviews import Counted
+from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
 from comity.attestation.machines.holdings import Holdings, require_rules
@@ -46,7 +46,7 @@ from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
-Told: TypeAlias = Callable[[str, int, int], object]
+OnProgress: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
 
 
@@ -114,7 +114,7 @@ class Report:
     notes: tuple[str, ...] = ()
     members_changed: tuple[MembersChanged, ...] = ()
     crossed_into: tuple[str, ...] = ()
-    vouched: tuple[Vouching, ...] = ()
+    vouched: tuple[VouchedOrigins, ...] = ()
 
 
 def _ignore_progress(stage: str, done: int, total: int) -> None:
@@ -122,7 +122,7 @@ def _ignore_progress(stage: str, done: int, total: int) -> None:
 
 
 def verify_bundle(
-    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: Told = _ignore_progress
+    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: OnProgress = _ignore_progress
 ) -> Report:
     """Verify a bundle under roots.
 
@@ -176,7 +176,7 @@ def _code_behind(
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
     descriptions: dict[bytes, dict[str, str]] = {}
-    by_permit: dict[bytes, list[Counted]] = {}
+    by_permit: dict[bytes, list[CountedStatements]] = {}
     for version in only(Actuation, map(records.get, targets)):
         body, permit = version.body, records[version.body.permit].as_a(Permit)
         for index, group in enumerate(records[body.intent].as_a(Intent).body.classes):
@@ -201,7 +201,7 @@ def _code_behind(
     return descriptions
 
 
-def counted_by(cases: Iterable[Case]) -> list[Counted]:
+def counted_by(cases: Iterable[Case]) -> list[CountedStatements]:
     """For each class: the statements about its code that count in every one of these cases.
 
     The cases of one ask can differ, because a voter may know that a statement was withdrawn.
@@ -211,17 +211,17 @@ def counted_by(cases: Iterable[Case]) -> list[Counted]:
     return [reduce(_counted_in_both, by_case) for by_case in by_class]
 
 
-def _counted_in_both(first: Counted, second: Counted) -> Counted:
+def _counted_in_both(first: CountedStatements, second: CountedStatements) -> CountedStatements:
     authorships = tuple(authorship for authorship in first.authorships if authorship in second.authorships)
     reviews = tuple(review for review in first.reviews if review in second.reviews)
-    return Counted(first.writer, authorships, reviews)
+    return CountedStatements(first.writer, authorships, reviews)
 
 
 def _vouchings_of(
     versions: Iterable[VerifiedRecord[Actuation]], records: Mapping[bytes, AnyRecord], holdings: Holdings
-) -> list[tuple[bytes, Vouching]]:
+) -> list[tuple[bytes, VouchedOrigins]]:
     """The vouchers under which data crossed into these versions, each with the id of the version's intent."""
-    vouched: list[tuple[bytes, Vouching]] = []
+    vouched: list[tuple[bytes, VouchedOrigins]] = []
 
     @cache
     def governance_at(epoch: bytes) -> Governance | None:
@@ -252,7 +252,7 @@ def _vouchings_of(
 def _crossed_into(
     versions: Iterable[VerifiedRecord[Actuation]],
     records: Mapping[bytes, AnyRecord],
-    vouched: Iterable[tuple[bytes, Vouching]],
+    vouched: Iterable[tuple[bytes, VouchedOrigins]],
 ) -> set[str]:
     """The assets of these versions that have a crossing without a voucher."""
     outputs = {(version.body.intent, version.body.asset) for version in versions}
@@ -484,7 +484,7 @@ def _rejudge(
     holdings: Holdings,
     epochs: dict[bytes, EpochState],
     engines: Mapping[bytes, Edition],
-    progress: Told,
+    progress: OnProgress,
 ) -> tuple[int, str]:
     """Judge again every vote that the targets rest on.
 

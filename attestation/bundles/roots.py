@@ -16,7 +16,7 @@ from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import Form, encode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import Digest, Natural, ShortText, Timestamp, sha256
-from comity.protocol.writing.toml_document import ROOTS, Written, parse_toml
+from comity.protocol.writing.toml_document import ROOTS, TomlFormat, parse_toml
 from comity.protocol.writing.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
 
 FINGERPRINT_DIGITS: Final = 64
@@ -39,11 +39,11 @@ class Roots(Form, frozen=True):
         made: when the pinned epoch was drafted, in whole seconds since 1970: all members write the same roots.
     """
 
-    coalition: Annotated[Digest, Written(f"{DIGEST}: the id of the genesis epoch record", digest_of)]
-    epoch_number: Annotated[Natural, Written("a whole number from 0")]
-    epoch: Annotated[Digest, Written(f"{DIGEST}: the id of the epoch record of that number", digest_of)]
-    name: Annotated[ShortText, Written("text of at most 255 characters")]
-    made: Annotated[Timestamp, Written(DATE, seconds_of)]
+    coalition: Annotated[Digest, TomlFormat(f"{DIGEST}: the id of the genesis epoch record", digest_of)]
+    epoch_number: Annotated[Natural, TomlFormat("a whole number from 0")]
+    epoch: Annotated[Digest, TomlFormat(f"{DIGEST}: the id of the epoch record of that number", digest_of)]
+    name: Annotated[ShortText, TomlFormat("text of at most 255 characters")]
+    made: Annotated[Timestamp, TomlFormat(DATE, seconds_of)]
 
 
 def fingerprint(roots: Roots) -> bytes:

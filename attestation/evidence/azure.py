@@ -15,7 +15,7 @@ import msgspec
 from comity.attestation.evidence import snp, tpm
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce, shown
 from comity.attestation.evidence.signatures import RsaKey
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.evidence import Quoted
 
 _BRACKETS_MAX: Final = 64
@@ -61,7 +61,7 @@ def snp_report(evidence: bytes) -> bytes:
     return b""
 
 
-def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     try:
         _verify(quoted, given, verdict)
     except UnsoundError as error:
@@ -74,7 +74,7 @@ def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
         raise
 
 
-def _verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     try:
         evidence = msgspec.json.decode(_shallow(quoted.report), type=_Evidence)
         hcl, vcek = Cursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)

@@ -43,7 +43,7 @@ _UNREADABLE: Final = (UnsoundError, ValueError, LookupError)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Signed:
+class SignedX509:
     """The common part of certificates and revocation lists. Names are in DER, and both times are included."""
 
     der: bytes
@@ -71,7 +71,7 @@ class Signed:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Certificate(Signed):
+class Certificate(SignedX509):
     """`key_digest` is the SHA-256 of the SubjectPublicKeyInfo. `extensions` has the values by dotted identifier."""
 
     serial: int
@@ -92,7 +92,7 @@ class Certificate(Signed):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class RevocationList(Signed):
+class RevocationList(SignedX509):
     serials: frozenset[int]
 
 
@@ -191,10 +191,10 @@ def certificates_in(data: bytes) -> list[Certificate]:
     return [found for found in read_file(data) if isinstance(found, Certificate)]
 
 
-class Pool:
+class CertificatePool:
     """The certificates and revocation lists of some files: each once, in an order that ignores that of the files."""
 
-    def __init__(self, files: Iterable[bytes], more: Iterable[Signed] = ()) -> None:
+    def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
         unique = {found.der: found for read in (*map(read_file, files), more) for found in read}
         ordered = [unique[der] for der in sorted(unique)]
         self.certificates = [found for found in ordered if isinstance(found, Certificate)]

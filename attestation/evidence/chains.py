@@ -13,7 +13,13 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Final
 
-from comity.attestation.evidence.certificates import Certificate, Pool, Signed, name_text, named
+from comity.attestation.evidence.certificates import (
+    Certificate,
+    CertificatePool,
+    SignedX509,
+    name_text,
+    named,
+)
 from comity.attestation.evidence.signatures import Key
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 from comity.protocol.deciding.editions import Edition
@@ -48,11 +54,11 @@ class Chain:
         verdict.say("chain", f"The certificates lead to {named(self.root.subject)}, which is {whose}.")
 
 
-class Walk:
+class ChainSearch:
     """Finds chains in a pool at the time `t`. It checks no signature twice, and stops after `STEPS_MAX` steps."""
 
     def __init__(
-        self, pool: Pool, roots: Container[bytes], t: int, edition: Edition = Edition.FOURTH
+        self, pool: CertificatePool, roots: Container[bytes], t: int, edition: Edition = Edition.FOURTH
     ) -> None:
         self.pool, self.roots, self.t = pool, roots, t
         self.is_fourth = edition >= Edition.FOURTH
@@ -81,7 +87,7 @@ class Walk:
     def _same(self, name: bytes, other: bytes) -> bool:
         return name == other or (self.is_fourth and name_text(name) == name_text(other))
 
-    def _signed(self, signed: Signed, issuer: Certificate) -> bool:
+    def _signed(self, signed: SignedX509, issuer: Certificate) -> bool:
         if (pair := (signed.der, issuer.key)) not in self._checked:
             self.step()
             self._checked[pair] = signed.signed_by(issuer.key)

@@ -8,8 +8,8 @@ from contextlib import suppress
 from comity.attestation.evidence import azure, snp, tdx_collateral
 from comity.attestation.evidence.certificates import (
     Certificate,
-    Pool,
-    Signed,
+    CertificatePool,
+    SignedX509,
     certificates_in,
     name_text,
     read_file,
@@ -28,7 +28,7 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     issuers = _issuers(quoted, files) if kind == "tpm2" else None
     own = b"".join(each.der for each in certificates_in(report[report.find(b"-----BEGIN") :]))
 
-    def serves(document: Signed) -> bool:
+    def serves(document: SignedX509) -> bool:
         if issuers is not None:
             return (
                 name_text(document.subject if isinstance(document, Certificate) else document.issuer)
@@ -58,8 +58,8 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
 
 def _issuers(quoted: Quoted, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
     """The names of all authorities above a TPM's own certificates."""
-    names = {name_text(each.issuer) for each in Pool(quoted.certificates).certificates}
-    given = Pool(files).certificates
+    names = {name_text(each.issuer) for each in CertificatePool(quoted.certificates).certificates}
+    given = CertificatePool(files).certificates
     while more := {name_text(each.issuer) for each in given if name_text(each.subject) in names} - names:
         names.update(more)
     return names

@@ -10,10 +10,10 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
-from comity.attestation.evidence.certificates import Pool, certificates_in
-from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import signs
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.evidence import Quoted
 
 ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
@@ -92,7 +92,7 @@ def timestamp(report: bytes) -> int | None:
         return None
 
 
-def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     document, signed, signature = _read(quoted.report)
     if not (leaves := certificates_in(document.certificate)):
         raise UnsoundError("form", "The certificate of the document is unreadable.")
@@ -101,7 +101,12 @@ def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
         raise UnsoundError("signature", "The document is not signed by the key of its certificate.")
     verdict.say("signature", "The document is signed by the key of its certificate.")
     made = document.timestamp // 1000
-    walk = Walk(Pool((*document.cabundle, *given.endorsements)), {*ROOTS, *given.roots}, made, given.edition)
+    walk = ChainSearch(
+        CertificatePool((*document.cabundle, *given.endorsements)),
+        {*ROOTS, *given.roots},
+        made,
+        given.edition,
+    )
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
     if given.t - made > AGE_MAX:
         raise UnsoundError("chain", f"The document is {given.t - made} s old. It expires after 3 hours.")

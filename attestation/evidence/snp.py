@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
-from comity.attestation.evidence.certificates import Certificate, Pool, common_name
-from comity.attestation.evidence.chains import Chain, Walk
+from comity.attestation.evidence.certificates import Certificate, CertificatePool, common_name
+from comity.attestation.evidence.chains import Chain, ChainSearch
 from comity.attestation.evidence.signatures import EcKey
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.evidence import Quoted
 
 ROOTS: Final = {
@@ -30,13 +30,17 @@ CHIP: Final = _AMD + "4"
 """The extension of a VCEK that names its chip."""
 
 
-def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     verify_report(quoted.report, quoted.certificates, None, given, verdict)
     compare_nonce(quoted.report[0x50:0x90], given.nonce, verdict, 64)
 
 
 def verify_report(
-    report: bytes, certificates: tuple[bytes, ...], report_data: bytes | None, given: Given, verdict: Verdict
+    report: bytes,
+    certificates: tuple[bytes, ...],
+    report_data: bytes | None,
+    given: VerifierContext,
+    verdict: Verdict,
 ) -> None:
     """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
     cursor = Cursor(report, "The report")
@@ -47,7 +51,9 @@ def verify_report(
     if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
         raise UnsoundError("form", "This is not a signed SEV-SNP report of version 2 to 5.")
     verdict.say("form", f"This is a SEV-SNP report of version {version}.")
-    walk = Walk(Pool((*certificates, *given.endorsements)), {*ROOTS, *given.roots}, given.t, given.edition)
+    walk = ChainSearch(
+        CertificatePool((*certificates, *given.endorsements)), {*ROOTS, *given.roots}, given.t, given.edition
+    )
     chain = _signing_chain(report, r, s, signer, walk)
     leaf = chain.certificates[0]
     product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
@@ -100,7 +106,7 @@ def _layout(leaf: Certificate) -> dict[str, int]:
     return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
 
 
-def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: Walk) -> Chain:
+def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> Chain:
     """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
     mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     found = [each for each in walk.pool.certificates if mark in each.extensions]

@@ -9,10 +9,10 @@ from typing import Final
 
 from comity.attestation.evidence import event_log, tdx_collateral
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
-from comity.attestation.evidence.certificates import Pool, certificates_in
-from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, signs
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.evidence import Quoted
 from comity.protocol.writing.identifiers import sha256
 
@@ -34,7 +34,7 @@ def _last_part(cursor: Cursor, kind: int) -> Cursor:
     return part
 
 
-def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     cursor = Cursor(quoted.report, "The quote")
     version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
     kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
@@ -51,7 +51,7 @@ def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
     verdict.say("form", f"This is a TDX quote of version {version}.")
 
     files, statements = tdx_collateral.unpack((*quoted.certificates, *given.endorsements))
-    walk = Walk(Pool(files, certificates), {*ROOTS, *given.roots}, given.t, given.edition)
+    walk = ChainSearch(CertificatePool(files, certificates), {*ROOTS, *given.roots}, given.t, given.edition)
     chain = walk.chain(certificates[0])
     chain.tell(verdict, "Intel", ROOTS)
     if not signs(certificates[0].key, enclave_signature, enclave, 256):

@@ -18,7 +18,7 @@ from msgspec.json import decode
 
 from comity.attestation.evidence.byte_readers import dotted, inside, items, shown
 from comity.attestation.evidence.certificates import Certificate, common_name
-from comity.attestation.evidence.chains import Chain, Walk
+from comity.attestation.evidence.chains import Chain, ChainSearch
 from comity.attestation.evidence.signatures import Key, signs
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
@@ -114,7 +114,9 @@ def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[Statement]]
     return [file for files, _ in read for file in files], [one for _, found in read for one in found]
 
 
-def judge(given: list[Statement], walk: Walk, chain: Chain, body: bytes, qe: bytes, verdict: Verdict) -> None:
+def judge(
+    given: list[Statement], walk: ChainSearch, chain: Chain, body: bytes, qe: bytes, verdict: Verdict
+) -> None:
     """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
     fmspc, pce, numbers = _platform(chain.certificates[0])
     signers: list[Key] = []
@@ -161,7 +163,9 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
     raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.")
 
 
-def _newest(of: list[Statement], keys: list[Key], walk: Walk, name: str, verdict: Verdict) -> _Content | None:
+def _newest(
+    of: list[Statement], keys: list[Key], walk: ChainSearch, name: str, verdict: Verdict
+) -> _Content | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
     ranked = sorted(of, key=lambda one: (one.content.rank(walk.t), one[1:]), reverse=True)
     for (content, signed, signature), key in product(ranked, keys):
@@ -180,7 +184,7 @@ def _masked(value: bytes, mask: str, wanted: str) -> bool:
 
 
 def _status(
-    name: str, identity: _Identity, reached: list[int], walk: Walk, verdict: Verdict, start: int = 0
+    name: str, identity: _Identity, reached: list[int], walk: ChainSearch, verdict: Verdict, start: int = 0
 ) -> None:
     """Add the status of the highest level whose numbers are all reached."""
     levels = [(level.tcb.numbers(start), level.tcb_status) for level in identity.tcb_levels]

@@ -10,10 +10,10 @@ import re
 from typing import Final, NamedTuple
 
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce
-from comity.attestation.evidence.certificates import Certificate, Pool, certificates_in, named
-from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.certificates import Certificate, CertificatePool, certificates_in, named
+from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.evidence import PCRS, Quoted
 from comity.protocol.writing.identifiers import sha256
 
@@ -139,12 +139,17 @@ def _maker(certificate: Certificate | None) -> str:
     return name.decode() if name.isalnum() else "unknown"
 
 
-def _judge_maker(quoted: Quoted, attest: Attest, leaf: Certificate | None, given: Given) -> tuple[str, int]:
+def _judge_maker(
+    quoted: Quoted, attest: Attest, leaf: Certificate | None, given: VerifierContext
+) -> tuple[str, int]:
     maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:
-            walk = Walk(
-                Pool((*quoted.certificates, *given.endorsements)), given.roots, given.t, given.edition
+            walk = ChainSearch(
+                CertificatePool((*quoted.certificates, *given.endorsements)),
+                given.roots,
+                given.t,
+                given.edition,
             )
             root = named(walk.chain(leaf).root.subject)
     except UnsoundError as error:
@@ -168,7 +173,7 @@ def _judge_maker(quoted: Quoted, attest: Attest, leaf: Certificate | None, given
     return f"The added root {root} certifies a hardware TPM of the maker {maker.upper()}.", 2
 
 
-def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     attest = attest_of(quoted.report)
     verdict.say("form", "The evidence is a quote of a TPM 2.0.")
     sha = _check_signature(quoted)

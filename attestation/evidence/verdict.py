@@ -35,7 +35,7 @@ _FIRMWARE: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class CheckLine:
     """The result of one check: the highest tier that it allows, and a sentence for people. No vote has the sentence."""
 
     check: Check
@@ -44,7 +44,7 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class VerifierContext:
     """All that a verifier knows beside the evidence.
 
     Attributes:
@@ -76,7 +76,7 @@ class Verdict:
         alias_check: whether the machine has checked its memory for aliases; None if the verifier does not look.
     """
 
-    lines: list[Line] = field(default_factory=list[Line])
+    lines: list[CheckLine] = field(default_factory=list[CheckLine])
     boot: dict[str, bytes] = field(default_factory=dict[str, bytes])
     registers: dict[str, bytes] = field(default_factory=dict[str, bytes])
     events: dict[bytes, str] = field(default_factory=dict[bytes, str])
@@ -84,10 +84,10 @@ class Verdict:
     alias_check: bool | None = None
 
     def say(self, check: Check, text: str, tier: int = TIER_MAX) -> None:
-        self.lines.append(Line(check, tier, text))
+        self.lines.append(CheckLine(check, tier, text))
 
     @property
-    def deciding(self) -> Line:
+    def deciding(self) -> CheckLine:
         """The first of the lines that allow the lowest tier."""
         return min(self.lines, key=lambda line: line.tier)
 
@@ -101,7 +101,7 @@ class UnsoundError(ComityError):
 
     def __init__(self, check: Check, text: str) -> None:
         super().__init__(text)
-        self.line = Line(check, 0, text)
+        self.line = CheckLine(check, 0, text)
 
 
 def platform_of(kind: str, verdict: Verdict) -> bytes:
@@ -125,7 +125,7 @@ def require_firmware(kind: str, least: Iterable[str]) -> None:
             )
 
 
-def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[Line]:
+def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[CheckLine]:
     """The lines on what a publisher demands of the firmware."""
     versions = list(least)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
@@ -133,7 +133,7 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[Line]:
     done = "has" if verdict.alias_check else "has not"
     return [
         firmware_line(verdict.firmware, [each for each in versions if each.lower() != ALIAS_CHECK]),
-        Line(
+        CheckLine(
             "firmware",
             TIER_MAX if verdict.alias_check else 2,
             f"The machine {done} checked its memory for aliases.",
@@ -141,11 +141,11 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[Line]:
     ]
 
 
-def firmware_line(firmware: str, least: Iterable[str]) -> Line:
+def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
     """Compare firmware with the lowest versions that a publisher accepts. If any are named, one has to be reached."""
     name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):
-        return Line("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")
+        return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")
     named = [each for each in listed if each.lower().partition(":")[0] == name]
     own = [int(number) for number in version.split(".")]
     for minimum in named:
@@ -154,10 +154,12 @@ def firmware_line(firmware: str, least: Iterable[str]) -> Line:
             low.isascii() and low.isdecimal() and int(low) <= have
             for low, have in zip(wanted, own, strict=True)
         ):
-            return Line("firmware", TIER_MAX, f"The firmware is {firmware}, which is at least {minimum}.")
+            return CheckLine(
+                "firmware", TIER_MAX, f"The firmware is {firmware}, which is at least {minimum}."
+            )
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
     said = (
         f"is outdated: the lowest version is {named[0]}" if named else f"is of another kind than {listed[0]}"
     )
-    return Line("firmware", tier, f"The firmware {firmware} {said}.")
+    return CheckLine("firmware", tier, f"The firmware {firmware} {said}.")

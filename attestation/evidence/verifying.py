@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.evidence import Hardware, Quoted
 
@@ -16,7 +16,7 @@ _FIRMWARE_ALONE: Final = (
 )
 
 
-def verify(kind: Hardware, quoted: Quoted, given: Given) -> Verdict:
+def verify(kind: Hardware, quoted: Quoted, given: VerifierContext) -> Verdict:
     """Verify evidence of one kind. Bad bytes never raise: they give a line of tier 0."""
     verifier = import_module(f"comity.attestation.evidence.{_MODULES[kind]}")
     verdict = Verdict()

@@ -22,7 +22,7 @@ from comity.attestation.authority.recognised_coalitions import is_replaced_by
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.judgement.reporting_rights import (
-    Speakers,
+    ReportingRights,
     credentials_above,
     is_report,
     may_report,
@@ -52,7 +52,7 @@ OUT_OF_DATE: Final = "out_of_date"
 
 
 @dataclass(frozen=True, slots=True)
-class Adverse:
+class AdverseEffects:
     """The effect of the adverse records that count.
 
     Attributes:
@@ -76,10 +76,10 @@ class Adverse:
         return bool(self.ids or self.struck or self.against or self.marked)
 
 
-NOTHING = Adverse()
+NOTHING = AdverseEffects()
 
 
-def is_out_of_date(adverse: Adverse, version: bytes) -> bool:
+def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
     """Whether a version was made under a list that has since excluded somebody, or from such a version."""
     return any(finding.cause.code == OUT_OF_DATE for finding in adverse.against.get(version, ()))
 
@@ -146,9 +146,9 @@ def weigh_adverse(
     ask: VerifiedRecord[Ask] | None,
     relied: Mapping[bytes, AnyRecord],
     known: Mapping[bytes, AnyRecord],
-    speakers: Speakers,
+    speakers: ReportingRights,
     now: int | None = None,
-) -> Adverse:
+) -> AdverseEffects:
     """Sort out which candidates count, and what they do.
 
     Args:
@@ -199,7 +199,7 @@ def weigh_adverse(
             _strike_below(relied.values(), effects.struck)
             fallen = frozenset(effects.struck)
     overflows = len(effects.ids) >= ADVERSE_PER_VOTE_MAX
-    return Adverse(
+    return AdverseEffects(
         tuple(sorted(effects.ids)),
         effects.struck,
         effects.against,
@@ -282,7 +282,7 @@ def _count(
     record: AnyRecord,
     concerned: AbstractSet[bytes],
     everything: Mapping[bytes, AnyRecord],
-    speakers: Speakers,
+    speakers: ReportingRights,
     effects: _Effects,
     t: int | None,
 ) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain, Relied, bound_problem, read_chain
+from comity.attestation.authority.credentials import Chain, ReliedRecords, bound_problem, read_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
 from comity.protocol.bodies.execution import Intent, Observation
@@ -30,7 +30,7 @@ OWN_INTENT: Final = "own_intent"
 def approvals_for(
     intent: VerifiedRecord[Intent],
     requester: Chain,
-    relied: Relied,
+    relied: ReliedRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
@@ -55,7 +55,7 @@ def _approver(
     record: VerifiedRecord[Observation],
     intent: VerifiedRecord[Intent],
     requester: Chain,
-    relied: Relied,
+    relied: ReliedRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
@@ -77,7 +77,7 @@ def approving_chain(
     credential: bytes,
     intent: VerifiedRecord[Intent],
     requester: Chain,
-    relied: Relied,
+    relied: ReliedRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,

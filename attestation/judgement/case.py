@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent
@@ -99,7 +99,7 @@ class Governance:
 
 
 @dataclass(frozen=True, slots=True)
-class Grants:
+class AssumedNeeds:
     """Suppositions of a dry run: it treats these needs as met, to find out whether that would help."""
 
     approvals: frozenset[str] = frozenset()
@@ -145,13 +145,13 @@ class Case:
     candidates: tuple[AnyRecord, ...] = ()
     known: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
-    granted: Grants = Grants()
+    granted: AssumedNeeds = AssumedNeeds()
     foreseen: frozenset[bytes] = frozenset()
 
-    def speakers(self) -> Speakers:
+    def speakers(self) -> ReportingRights:
         """The facts that decide whether a report counts."""
         governance = self.governance
-        return Speakers(
+        return ReportingRights(
             governance.epoch, governance.taxonomy, governance.observers, self.links, governance.edition
         )
 

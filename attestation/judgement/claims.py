@@ -21,7 +21,7 @@ from comity.protocol.bodies.outcome import Cause, Extent, Mode, Outcome, indices
 from comity.protocol.deciding.column_classes import column_key, exempting_key, keys_of, keys_withheld
 
 
-class Readable(Protocol):
+class ReadableRecord(Protocol):
     """A record that was verified: just now, or when it was stored."""
 
     @property
@@ -31,7 +31,7 @@ class Readable(Protocol):
     def body(self) -> object: ...
 
 
-Find: TypeAlias = Callable[[bytes], Readable | None]
+FindRecord: TypeAlias = Callable[[bytes], ReadableRecord | None]
 
 
 def columns_within(extent: Extent, columns: Sequence[str]) -> list[str]:
@@ -80,7 +80,7 @@ class PermittedClass:
         matching = {name for name in columns if column_key(name) in withheld} if withheld else set[str]()
         return sorted(filter(self.classes_withholding, matching))
 
-    def columns_withheld(self, find: Find) -> list[str]:
+    def columns_withheld(self, find: FindRecord) -> list[str]:
         """The declared columns that the claim withholds, in their order.
 
         If the output declares none, the claim withholds columns by their keys. Its copies, and the inputs that are
@@ -107,7 +107,7 @@ class PermittedItem(PermittedClass):
     def inputs(self) -> Iterable[bytes]:
         return (*self.group.inputs, *self.item.inputs)
 
-    def outcomes(self, find: Find) -> dict[str, Outcome]:
+    def outcomes(self, find: FindRecord) -> dict[str, Outcome]:
         """The outcome for this output in each vote of the permit that is held, by member."""
         return outcomes_on(self.claim.index, map(find, self.permit.votes))
 
@@ -151,7 +151,7 @@ def item_filled(made: Actuation, intent: Intent, permit: Permit) -> PermittedIte
     return None
 
 
-def read_version(made: Actuation, find: Find) -> PermittedItem | None:
+def read_version(made: Actuation, find: FindRecord) -> PermittedItem | None:
     """How a version was permitted; None if its intent or its permit is not held, or does not allow it."""
     intent, permit = find(made.intent), find(made.permit)
     if intent is None or not isinstance(intent.body, Intent):
@@ -161,7 +161,7 @@ def read_version(made: Actuation, find: Find) -> PermittedItem | None:
     return item_filled(made, intent.body, permit.body)
 
 
-def outcomes_on(index: int, votes: Iterable[Readable | None]) -> dict[str, Outcome]:
+def outcomes_on(index: int, votes: Iterable[ReadableRecord | None]) -> dict[str, Outcome]:
     """The outcome that each of some votes gives to a class, in the order of their members."""
     outcomes = {
         vote.member: vote.body.judgements[index].outcome

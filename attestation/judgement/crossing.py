@@ -37,7 +37,7 @@ LACKS_NAMED_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Crossed:
+class CrossingSource:
     """A crossing as a source of an output. `asset` is its name, or else says that it has none."""
 
     asset: str
@@ -71,9 +71,9 @@ class Vouchers:
 
     def _lack(self, source: Source) -> Finding | None:
         keys: Iterable[Key] = ()
-        if isinstance(source, Crossed) and source.needs is not None:
+        if isinstance(source, CrossingSource) and source.needs is not None:
             keys = (source.needs,)
-        elif isinstance(source, Crossed) or not source.state.vouched:
+        elif isinstance(source, CrossingSource) or not source.state.vouched:
             return defer("input_not_vouched", input=source.asset)
         elif isinstance(source, Input):
             keys = self._keys_behind(source.actuation.body)
@@ -91,9 +91,9 @@ class Vouchers:
         return self._behind.get(which, set())
 
 
-def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[Crossed]:
+def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
-    governance, found = case.governance, list[Crossed]()
+    governance, found = case.governance, list[CrossingSource]()
     for crossing in group.crossings:
         rules = [bundle.rule_for(crossing.asset) for bundle in governance.bundles] if crossing.asset else []
         named = {rule.data_class for rule in rules if rule is not None}
@@ -113,14 +113,14 @@ def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[Crossed]:
             state = msgspec.structs.replace(state, tier=tier, weight=said.state.weight)
         elif len(governance.epoch.members) > 1:
             state = msgspec.structs.replace(state, tier=0, weight=0)
-        found.append(Crossed(_name(crossing), state, crossing.marked, crossing.asset is not None, key))
+        found.append(CrossingSource(_name(crossing), state, crossing.marked, crossing.asset is not None, key))
     return found
 
 
-def as_stated(case: Case, group: ItemClass) -> list[Crossed]:
+def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
     """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
     return [
-        Crossed(
+        CrossingSource(
             _name(crossing),
             msgspec.structs.replace(
                 crossing.state, owners=heard_here(case.governance, crossing.state.owners)

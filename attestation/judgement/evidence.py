@@ -19,7 +19,14 @@ import msgspec
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, short
 from comity.attestation.authority.signing import ED25519, key_problem
-from comity.attestation.evidence.verdict import TIER_MAX, Given, Line, Verdict, firmware_lines, platform_of
+from comity.attestation.evidence.verdict import (
+    TIER_MAX,
+    CheckLine,
+    Verdict,
+    VerifierContext,
+    firmware_lines,
+    platform_of,
+)
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, ContextMeasurement, Intent
 from comity.protocol.bodies.governance import Endorsement, PublicKey, ReferenceValues
@@ -56,14 +63,14 @@ class EvidenceResult:
     executables: int = NONE
     freshness: Freshness = "none"
     context_key: bytes = b""
-    lines: tuple[Line, ...] = field(default=(), compare=False)
+    lines: tuple[CheckLine, ...] = field(default=(), compare=False)
     platform: bytes = b""
     firmware: str = ""
     sources: frozenset[bytes] = field(default=frozenset(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
-class _Held:
+class _AskRecords:
     """The records that an ask relies on, and the epoch and time at which they have to count."""
 
     relied: Mapping[bytes, AnyRecord]
@@ -115,7 +122,7 @@ def appraise(
     Without evidence the context is self-asserted, tier 0. If evidence is bound to another intent, key or context, the
     ask is refused: the evidence was spliced in.
     """
-    held, results = _Held(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
+    held, results = _AskRecords(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
     is_third = edition >= Edition.THIRD
     # One device for each ask: its signatures take milliseconds to check.
     devices_left = int(is_third)
@@ -149,8 +156,8 @@ def appraise(
     return best or EvidenceResult(tier=0), None
 
 
-_NO_DEVICE: Final = Line("platform", 1, "The process has measured itself, and no device vouches for it.")
-_TOO_EARLY: Final = Line(
+_NO_DEVICE: Final = CheckLine("platform", 1, "The process has measured itself, and no device vouches for it.")
+_TOO_EARLY: Final = CheckLine(
     "platform", 1, "The coalition judges by an edition that knows neither devices nor challenges."
 )
 
@@ -159,25 +166,28 @@ def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool
     return context.distributions in values.distributions and context.code in values.code
 
 
-def _of_software(context: ContextMeasurement, held: _Held, *, compares_locks: bool) -> EvidenceResult:
+def _of_software(context: ContextMeasurement, held: _AskRecords, *, compares_locks: bool) -> EvidenceResult:
     """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any."""
 
-    def result(executables: int, line: Line) -> EvidenceResult:
+    def result(executables: int, line: CheckLine) -> EvidenceResult:
         return EvidenceResult(line.tier, executables, lines=(line,))
 
     if not held.epoch.body.publishers:
         return result(
-            NONE, Line("code", 1, "The coalition names no publisher of reference values to compare with.")
+            NONE,
+            CheckLine("code", 1, "The coalition names no publisher of reference values to compare with."),
         )
     naming = [each for each in held.references() if names_software(each.body, context)]
     if not naming:
-        return result(UNRECOGNISED, Line("code", 0, "No publisher recognises this code with these packages."))
+        return result(
+            UNRECOGNISED, CheckLine("code", 0, "No publisher recognises this code with these packages.")
+        )
     naming = [r for r in naming if not compares_locks or not r.body.locks or context.lock in r.body.locks]
     if not naming:
         found = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
-        return result(UNRECOGNISED, Line("lock", 0, f"No publisher recognises {found} for this code."))
+        return result(UNRECOGNISED, CheckLine("lock", 0, f"No publisher recognises {found} for this code."))
     said = f"A publisher recognises this code with these packages: {_records(naming)}."
-    return result(AFFIRMING, Line("code", TIER_MAX, said))
+    return result(AFFIRMING, CheckLine("code", TIER_MAX, said))
 
 
 def _records(references: Sequence[AnyRecord]) -> str:
@@ -185,22 +195,26 @@ def _records(references: Sequence[AnyRecord]) -> str:
 
 
 @lru_cache(maxsize=16)
-def _verified(kind: Hardware, blob: bytes, given: Given) -> tuple[Quoted, Verdict]:
+def _verified(kind: Hardware, blob: bytes, given: VerifierContext) -> tuple[Quoted, Verdict]:
     """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
     try:
         quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
     except DecodeError:
-        return Quoted(b""), Verdict([Line("form", 0, "The evidence is not encoded as Comity encodes it.")])
+        return Quoted(b""), Verdict(
+            [CheckLine("form", 0, "The evidence is not encoded as Comity encodes it.")]
+        )
     return quoted, verify(kind, quoted, given)
 
 
 def _with_device(
-    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _Held
+    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AskRecords
 ) -> EvidenceResult:
     references = [each for each in held.references() if each.body.type == kind]
     roots = frozenset(root for each in references for root in each.body.roots)
     quoted, verdict = _verified(
-        kind, evidence.blob, Given(held.t, evidence.binding, held.endorsements(kind), roots, held.edition)
+        kind,
+        evidence.blob,
+        VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition),
     )
     if not verdict.tier:
         return replace(software, tier=0, lines=(*verdict.lines, *software.lines))
@@ -211,9 +225,9 @@ def _with_device(
     naming = [each for each in references if platform in each.body.platforms]
     said = f"A publisher recognises the platform {short(platform)}: {_records(naming)}."
     lines.append(
-        Line("platform", TIER_MAX, said)
+        CheckLine("platform", TIER_MAX, said)
         if naming
-        else Line("platform", 1, f"No publisher recognises the platform {short(platform)}.")
+        else CheckLine("platform", 1, f"No publisher recognises the platform {short(platform)}.")
     )
     lines += max(
         (list(_demands(each.body, verdict, evidence.context)) for each in naming),
@@ -221,34 +235,42 @@ def _with_device(
         default=list(_image_lines(evidence.context, verdict, ())),
     )
     if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
-        lines.append(Line("context_key", 1, "The context has no key with which it could sign its output."))
+        lines.append(
+            CheckLine("context_key", 1, "The context has no key with which it could sign its output.")
+        )
     tier = min(line.tier for line in lines)
     key = evidence.context_key if tier > 1 else b""
     return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
 
 
-def _demands(values: ReferenceValues, verdict: Verdict, context: ContextMeasurement) -> Iterator[Line]:
+def _demands(values: ReferenceValues, verdict: Verdict, context: ContextMeasurement) -> Iterator[CheckLine]:
     """The lines on what a publisher asks of a platform that it recognises."""
     yield from firmware_lines(verdict, values.firmware)
     yield from _image_lines(context, verdict, values.images)
 
 
-def _image_lines(context: ContextMeasurement, verdict: Verdict, wanted: Sequence[bytes]) -> Iterator[Line]:
+def _image_lines(
+    context: ContextMeasurement, verdict: Verdict, wanted: Sequence[bytes]
+) -> Iterator[CheckLine]:
     """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
     otherwise = 1 if wanted else TIER_MAX
     if context.image is None:
         if wanted:
-            yield Line(
+            yield CheckLine(
                 "image", otherwise, "The publisher asks for a container image, and the context names none."
             )
         return
     image, register = f"The image sha256:{context.image.hex()[:16]}", _register_of(context.image, verdict)
     if not register:
-        yield Line("image", otherwise, f"{image} is the operator's word: no register of a device has it.")
+        yield CheckLine(
+            "image", otherwise, f"{image} is the operator's word: no register of a device has it."
+        )
     elif wanted and context.image not in wanted:
-        yield Line("image", otherwise, f"{image} is in {register}, and the publisher does not recognise it.")
+        yield CheckLine(
+            "image", otherwise, f"{image} is in {register}, and the publisher does not recognise it."
+        )
     else:
-        yield Line("image", TIER_MAX, f"{image} is in {register}.")
+        yield CheckLine("image", TIER_MAX, f"{image} is in {register}.")
 
 
 def _register_of(image: bytes, verdict: Verdict) -> str:
@@ -260,7 +282,7 @@ def _register_of(image: bytes, verdict: Verdict) -> str:
     )
 
 
-def _enrolment(quoted: Quoted, evidence: Attestation, held: _Held) -> Line:
+def _enrolment(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
     named = tpm_named(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     opened = {sha256(secret) for secret in quoted.secrets}
@@ -271,10 +293,10 @@ def _enrolment(quoted: Quoted, evidence: Attestation, held: _Held) -> Line:
     said = f"The TPM has unwrapped the challenges of {_of_members(count, needed)}."
     if not quoted.certificates:
         said = "The TPM has no endorsement certificate, so nobody could wrap a secret for it."
-    return Line("enrolment", TIER_MAX if count >= needed else 1, said)
+    return CheckLine("enrolment", TIER_MAX if count >= needed else 1, said)
 
 
-def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _Held) -> EvidenceResult:
+def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AskRecords) -> EvidenceResult:
     """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
     ages = [(record.member, held.t - record.header.at) for record in held.challenges(evidence)]
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
@@ -284,7 +306,7 @@ def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _Held) 
     if len(held.epoch.members) == 1:
         said = "A coalition of one has nobody who could give a challenge."
     text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {said}"
-    return replace(result, freshness=freshness, lines=(*result.lines, Line("freshness", TIER_MAX, text)))
+    return replace(result, freshness=freshness, lines=(*result.lines, CheckLine("freshness", TIER_MAX, text)))
 
 
 def _of_members(count: int, needed: int) -> str:

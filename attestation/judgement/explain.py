@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Final
 
-from comity.attestation.judgement.case import Case, Fault, Grants, Judgement
+from comity.attestation.judgement.case import AssumedNeeds, Case, Fault, Judgement
 from comity.attestation.judgement.judge import judge
 from comity.protocol.bodies.outcome import Mode, Need, union
 from comity.protocol.limits import LIFT_SEARCH_MAX, LIFT_SET_MAX
@@ -113,32 +113,32 @@ class _Search:
         self.lifts.sort(key=lambda lift: (len(lift), [encode(need) for need in lift]))
 
 
-def grant(need: Need) -> Grants | None:
+def grant(need: Need) -> AssumedNeeds | None:
     """The supposition that meets a need; None if the need cannot be supposed (a record, an owner's vote)."""
     parameters = need.parameters
     match need.code:
         case "approval" if isinstance(parameters.get("class"), str):
-            return Grants(approvals=frozenset({str(parameters["class"])}))
+            return AssumedNeeds(approvals=frozenset({str(parameters["class"])}))
         case "code_review":
             whose = str(parameters.get("class", "")), str(parameters.get("member", ""))
-            return Grants(reviews=frozenset({whose}))
+            return AssumedNeeds(reviews=frozenset({whose}))
         case "tier" if parameters.get("at_least") in _TIERS:
-            return Grants(tier=int(parameters["at_least"]))
+            return AssumedNeeds(tier=int(parameters["at_least"]))
         case "fresh":
-            return Grants(fresh=True)
+            return AssumedNeeds(fresh=True)
         case "corroboration":
-            return Grants(weight=True)
+            return AssumedNeeds(weight=True)
         case "launch_ticket":
-            return Grants(ticket=True)
+            return AssumedNeeds(ticket=True)
         case "transition" if parameters.get("type") == "trust" and "member" in parameters:
-            return Grants(trust=frozenset({str(parameters["member"])}))
+            return AssumedNeeds(trust=frozenset({str(parameters["member"])}))
         case _:
             return None
 
 
-def supposing(needs: Iterable[Need]) -> Grants:
+def supposing(needs: Iterable[Need]) -> AssumedNeeds:
     """The suppositions that meet all of these needs."""
-    supposed = Grants()
+    supposed = AssumedNeeds()
     for need in needs:
         granted = grant(need)
         if granted is not None:
@@ -146,9 +146,9 @@ def supposing(needs: Iterable[Need]) -> Grants:
     return supposed
 
 
-def both(one: Grants, other: Grants) -> Grants:
+def both(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:
     """Merge two sets of suppositions. If the tiers differ, the higher one holds."""
-    return Grants(
+    return AssumedNeeds(
         approvals=one.approvals | other.approvals,
         tier=max(one.tier, other.tier),
         fresh=one.fresh or other.fresh,

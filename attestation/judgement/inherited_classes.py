@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 from comity.attestation.authority.findings import Finding, refuse
 from comity.attestation.judgement.case import Case, CompiledPolicy, Governance
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.judgement.crossing import Crossed
+from comity.attestation.judgement.crossing import CrossingSource
 from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
@@ -49,12 +49,12 @@ LISTINGS_KEPT_MAX: Final = 1_024
 
 Label: TypeAlias = tuple[str, str]
 """A class, and the asset in which it was given. The asset is empty if a state had no room for it."""
-Classed: TypeAlias = defaultdict[Label, set[bytes]]
+ColumnsByLabel: TypeAlias = defaultdict[Label, set[bytes]]
 """The keys of the columns that have each label."""
 
 
 @dataclass(frozen=True, slots=True)
-class Followed:
+class InheritedClasses:
     """The classes that the columns of one output have beyond those that the policies list under their exact names."""
 
     classed: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
@@ -77,11 +77,11 @@ class Followed:
 
 def follow(
     case: Case, group: ItemClass, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]
-) -> Followed:
+) -> InheritedClasses:
     """The classes that follow into an output, and those that its own definition adds. None before the third edition."""
     governance = case.governance
     if governance.edition < Edition.THIRD:
-        return Followed()
+        return InheritedClasses()
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
     own = naming(governance, group.asset)
@@ -90,13 +90,13 @@ def follow(
     )
     _add(came, own)
     made_from = defaultdict[bytes, set[bytes]](set)
-    stated: Classed = defaultdict(set)
+    stated: ColumnsByLabel = defaultdict(set)
     for note in group.column_notes:
         made_from[column_key(note.name)].update(*(_keys(governance, each) for each in note.sources))
         for name in set(note.classes) - {PLAIN}:
             stated[name, group.asset].add(column_key(note.name))
     if group.columns:
-        return Followed(columns=_of_declared(governance, group, came, made_from, stated))
+        return InheritedClasses(columns=_of_declared(governance, group, came, made_from, stated))
     labels = _by_key(came)
     for key, read in made_from.items():
         for label in {label for each in (EVERY, *read) for label in labels[each]}:
@@ -108,7 +108,7 @@ def follow(
         for label in (label for label in own if label[0] not in classes):
             came[label].add(exempting_key(group.asset, name))
     _add(came, stated)
-    return Followed(classed=came)
+    return InheritedClasses(classed=came)
 
 
 def exempt_names(governance: Governance, asset: str) -> list[str]:
@@ -128,9 +128,9 @@ def _keys(governance: Governance, name: str) -> frozenset[bytes]:
 def _of_declared(
     governance: Governance,
     group: ItemClass,
-    came: Classed,
+    came: ColumnsByLabel,
     made_from: Mapping[bytes, set[bytes]],
-    stated: Classed,
+    stated: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
     """The labels of each declared column that has some."""
     own = listing(governance, group.asset)
@@ -163,7 +163,7 @@ def _of_declared(
     return found
 
 
-def _by_key(classed: Classed) -> defaultdict[bytes, list[Label]]:
+def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     found = defaultdict[bytes, list[Label]](list)
     for label, keys in classed.items():
         for key in keys:
@@ -197,14 +197,14 @@ def inherited(
     sources: Iterable[Source],
     relied: Mapping[bytes, AnyRecord],
     own: Mapping[Label, set[bytes]] | None = None,
-) -> Classed:
+) -> ColumnsByLabel:
     """The classes of the columns that the inputs have.
 
     Args:
         own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
             that a state says which of them a wildcard has withheld.
     """
-    came: Classed = defaultdict(set)
+    came: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
     is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
@@ -217,7 +217,7 @@ def inherited(
         if isinstance(source, Parent):
             gone = classes_withheld(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
-        elif isinstance(source, Crossed):
+        elif isinstance(source, CrossingSource):
             _add(classed, given(governance, source.asset) if source.is_named else {})
         elif made is not None and made.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
@@ -270,15 +270,15 @@ def _permitted(made: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
     return {name for each in of_asset for name in each.columns_kept()}
 
 
-def _add(classed: Classed, more: Mapping[Label, set[bytes]]) -> None:
+def _add(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
     for label, keys in more.items():
         if keys:
             classed[label] |= keys
 
 
-def listing(governance: Governance, asset: str) -> Classed:
+def listing(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that the policies list for the columns of an asset."""
-    found: Classed = defaultdict(set)
+    found: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
         rule = bundle.rule_for(asset)
         for name, keys in _keys_listed(rule).items() if rule is not None else ():
@@ -295,9 +295,9 @@ def _keys_listed(rule: AssetRule) -> Mapping[str, set[bytes]]:
     return found
 
 
-def naming(governance: Governance, asset: str) -> Classed:
+def naming(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
-    found: Classed = defaultdict(set)
+    found: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
         for name, keys in _keys_named(bundle, asset).items():
             found[name, asset] |= keys
@@ -313,16 +313,16 @@ def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
     return found
 
 
-def given(governance: Governance, asset: str) -> Classed:
+def given(governance: Governance, asset: str) -> ColumnsByLabel:
     """The listing and the naming of an asset together."""
     found = listing(governance, asset)
     _add(found, naming(governance, asset))
     return found
 
 
-def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Classed:
+def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> ColumnsByLabel:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
-    found: Classed = defaultdict(set)
+    found: ColumnsByLabel = defaultdict(set)
     for entry in entries:
         label = (entry.column_class, entry.origin or "")
         found[label] |= entry.key_set() | ({EVERY} if entry.every else set())
@@ -360,7 +360,7 @@ def labels_of(
 
 
 def _classes_after(
-    case: Case, group: ItemClass, followed: Followed, outcome: Outcome
+    case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassedColumns, ...]:
     """The classes of an output's columns, for its state. Declared columns that are withheld have none."""
     governance = case.governance
@@ -413,7 +413,7 @@ def _largest(classed: Mapping[Label, set[bytes]]) -> list[Label]:
 def _merged(classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]) -> dict[Label, set[bytes]]:
     """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
     origins = Counter(label[0] for label in classed if label not in listed)
-    found: Classed = defaultdict(set)
+    found: ColumnsByLabel = defaultdict(set)
     for label, keys in classed.items():
         found[label if label in listed or origins[label[0]] == 1 else (label[0], "")] |= keys
     return found
@@ -439,7 +439,7 @@ def _fits(entries: Sequence[ClassedColumns], room: int = COLUMN_CLASSES_BYTES_MA
 
 
 def recorded(
-    case: Case, group: ItemClass, followed: Followed, outcome: Outcome
+    case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
     entries = (

@@ -17,7 +17,7 @@ import msgspec
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain, ticket_for
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, Findings, defer, refuse, short, version_named
-from comity.attestation.judgement.adverse import NOTHING, Adverse, weigh_adverse
+from comity.attestation.judgement.adverse import NOTHING, AdverseEffects, weigh_adverse
 from comity.attestation.judgement.approvals import approvals_for
 from comity.attestation.judgement.case import (
     BundleWorking,
@@ -46,8 +46,8 @@ from comity.attestation.judgement.lineage import (
 )
 from comity.attestation.judgement.passed_checks import checks_passed
 from comity.attestation.judgement.policy_facts import BundleRequest, bundle_outcomes
-from comity.attestation.judgement.reporting_rights import Speakers
-from comity.attestation.judgement.reviews import Counted, Signed, counted, statements
+from comity.attestation.judgement.reporting_rights import ReportingRights
+from comity.attestation.judgement.reviews import CountedStatements, SignedStatement, counted, statements
 from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
 from comity.attestation.policy.classed_obligations import with_copies
@@ -96,7 +96,7 @@ class _CaseFacts:
     """The facts that apply to every class of a case."""
 
     case: Case
-    adverse: Adverse
+    adverse: AdverseEffects
     relied: Mapping[bytes, AnyRecord]
     certificates: Certificates
     findings: tuple[Finding, ...]
@@ -106,7 +106,7 @@ class _CaseFacts:
     approvals: frozenset[str]
     notes: tuple[Finding, ...]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
-    statements: Mapping[bytes | None, list[Signed]]
+    statements: Mapping[bytes | None, list[SignedStatement]]
     """The statements about code, by the digests of code for which they may count."""
     vouchers: Vouchers
     inputs_read: dict[bytes, _InputReading] = field(default_factory=dict[bytes, "_InputReading"])
@@ -136,23 +136,27 @@ def judge(case: Case) -> Judgement | Fault:
     return Judgement(judgements, adverse.ids, working, _expires(case, adverse))
 
 
-def code_counted(case: Case) -> list[Counted]:
+def code_counted(case: Case) -> list[CountedStatements]:
     """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
     adverse = _weigh_candidates(case)
     facts = _case_facts(case, adverse if adverse.counts() else NOTHING)
     return [_counted_statements(facts, group) for group in case.intent.body.classes]
 
 
-def _weigh_candidates(case: Case) -> Adverse:
+def _weigh_candidates(case: Case) -> AdverseEffects:
     return weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
 
 
-def _counted_statements(facts: _CaseFacts, group: ItemClass) -> Counted:
+def _counted_statements(facts: _CaseFacts, group: ItemClass) -> CountedStatements:
     intent, signed = facts.case.intent, facts.statements.get(group.source, ())
-    return Counted(intent.member) if facts.chain is None else counted(signed, intent, group, facts.chain)
+    return (
+        CountedStatements(intent.member)
+        if facts.chain is None
+        else counted(signed, intent, group, facts.chain)
+    )
 
 
-def _expires(case: Case, adverse: Adverse) -> int:
+def _expires(case: Case, adverse: AdverseEffects) -> int:
     """The lease ends with the first credential, ticket, approval, consent or voucher that was relied on or added."""
     t = case.ask.body.t
     records = (*case.relied.values(), *adverse.added.values())
@@ -200,7 +204,7 @@ def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClas
     )
 
 
-def _judge_once(case: Case, adverse: Adverse) -> tuple[ClassWorking, ...] | Fault:
+def _judge_once(case: Case, adverse: AdverseEffects) -> tuple[ClassWorking, ...] | Fault:
     """Judge the classes in their order, because a class may be made from the outputs of earlier classes."""
     facts = _case_facts(case, adverse)
     workings: list[ClassWorking] = []
@@ -213,7 +217,7 @@ def _judge_once(case: Case, adverse: Adverse) -> tuple[ClassWorking, ...] | Faul
     return tuple(workings)
 
 
-def _case_facts(case: Case, adverse: Adverse) -> _CaseFacts:
+def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
     """Steps 1 to 4: the ask, the credential, the requester, the evidence, the approvals."""
     governance, intent, t = case.governance, case.intent, case.ask.body.t
     struck = adverse.struck
@@ -277,11 +281,11 @@ def _case_facts(case: Case, adverse: Adverse) -> _CaseFacts:
 
 def _statements_by_digest(
     case: Case, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
-) -> dict[bytes | None, list[Signed]]:
+) -> dict[bytes | None, list[SignedStatement]]:
     """Step 4: the statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
     if case.governance.edition < Edition.FOURTH:
         return {}
-    by_digest: dict[bytes | None, list[Signed]] = {}
+    by_digest: dict[bytes | None, list[SignedStatement]] = {}
     for statement in statements(relied, case.governance, case.ask.body.t):
         for digest in set(statement.record.header.subject):
             if not appraisal.tier or digest in appraisal.sources:
@@ -640,7 +644,7 @@ def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support,
 def _input_checks(facts: _CaseFacts, inputs: list[Input]) -> frozenset[str]:
     """Step 7: the checks that the inputs passed. Only authors that could also report a failure are heard."""
     governance, t = facts.case.governance, facts.case.ask.body.t
-    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
+    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
     passed = (record for record in facts.relied.values() if record.header.outcome == "passed")
     in_force = [record for record in passed if _is_in_force(record, governance.epoch, t)]
     return checks_passed([source.actuation for source in inputs], in_force, speakers)

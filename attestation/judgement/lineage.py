@@ -13,7 +13,7 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.credentials import Relied
+from comity.attestation.authority.credentials import ReliedRecords
 from comity.attestation.authority.epochs import EpochState, successor_of
 from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
 from comity.attestation.authority.signing import ED25519, verify_signature
@@ -79,7 +79,7 @@ class Input:
 class Certificates:
     """Checks permits against a fixed set of records, each permit once: it may cover thousands of versions."""
 
-    def __init__(self, held: Relied) -> None:
+    def __init__(self, held: ReliedRecords) -> None:
         self.held = held
         self._found: dict[tuple[bytes, bytes], Finding | None] = {}
 
@@ -280,7 +280,7 @@ def slope_findings(
 
 
 def transitions_for(
-    asset: str, purpose: str, relied: Relied, epoch: EpochState, t: int
+    asset: str, purpose: str, relied: ReliedRecords, epoch: EpochState, t: int
 ) -> tuple[VerifiedRecord[Transition], ...]:
     """The transitions named in the ask that hold for one output at t."""
     return tuple(
@@ -307,7 +307,7 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
     return any(organization in epoch.members for epoch in epochs)
 
 
-def owner_policies(relied: Relied, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
+def owner_policies(relied: ReliedRecords, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
     """The newest owner policy of each member among the records named."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in only(OwnerPolicy, map(relied.get, sorted(relied))):

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from comity.attestation.judgement.reporting_rights import Speakers, may_report
+from comity.attestation.judgement.reporting_rights import ReportingRights, may_report
 from comity.protocol.bodies.execution import Actuation, Observation, Verification
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
@@ -21,7 +21,7 @@ _CHECK: Final = re.compile(r"[A-Za-z0-9_]+")
 
 
 def checks_passed(
-    inputs: Sequence[VerifiedRecord[Actuation]], heard: Iterable[AnyRecord], speakers: Speakers
+    inputs: Sequence[VerifiedRecord[Actuation]], heard: Iterable[AnyRecord], speakers: ReportingRights
 ) -> frozenset[str]:
     """The checks that were passed, each as `<path of the asset>:<name of the check>`.
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import BundleWorking, Case, CompiledPolicy, Fault
-from comity.attestation.judgement.inherited_classes import Followed
+from comity.attestation.judgement.inherited_classes import InheritedClasses
 from comity.attestation.judgement.lineage import Source
 from comity.attestation.judgement.weighting import ONE
 from comity.attestation.policy.engine import (
@@ -53,7 +53,7 @@ class BundleRequest:
     approvals: frozenset[str]
     input_checks: frozenset[str]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
-    followed: Followed
+    followed: InheritedClasses
     code: CodeFacts
     vouched: bool = False
 

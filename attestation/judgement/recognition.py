@@ -27,7 +27,7 @@ Key = tuple[str, bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
+class AcceptedVoucher:
     """A voucher that counts, with the recognition under which it does."""
 
     record: VerifiedRecord[Voucher]
@@ -41,7 +41,7 @@ class Accepted:
 
 def accepted(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
-) -> Accepted | None:
+) -> AcceptedVoucher | None:
     """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
     said = record.body.statement
     recognition = governance.recognitions(t).get(said.coalition)
@@ -50,10 +50,12 @@ def accepted(
     quorum = quorum_behind(record.body, find) if t < said.not_after else None
     if quorum is None or all(each.id != recognition.epoch for each in quorum.chain):
         return None
-    return Accepted(record, recognition, quorum)
+    return AcceptedVoucher(record, recognition, quorum)
 
 
-def vouchers_among(records: Mapping[bytes, AnyRecord], governance: Governance, t: int) -> dict[Key, Accepted]:
+def vouchers_among(
+    records: Mapping[bytes, AnyRecord], governance: Governance, t: int
+) -> dict[Key, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
     named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
     found = (accepted(each, governance, records.get, t) for each in named)
@@ -105,12 +107,12 @@ def crossings_behind(
 
 
 @dataclass(frozen=True, slots=True)
-class Vouching:
+class VouchedOrigins:
     """What a quorum has vouched for: the data behind some origins, as they crossed into an asset."""
 
     asset: str
     origins: tuple[bytes, ...]
-    by: Accepted
+    by: AcceptedVoucher
 
 
 def vouchings(
@@ -118,7 +120,7 @@ def vouchings(
     groups: Sequence[ItemClass],
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
-) -> list[Vouching]:
+) -> list[VouchedOrigins]:
     """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch."""
     ask, intent = find(permit.ask), find(permit.intent)
     if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
@@ -126,12 +128,14 @@ def vouchings(
     relied, _ = relied_on(ask.body, intent, find)
     held, found = (
         vouchers_among(relied, governance, permit.t),
-        dict[tuple[str, bytes], tuple[set[bytes], Accepted]](),
+        dict[tuple[str, bytes], tuple[set[bytes], AcceptedVoucher]](),
     )
     for asset, origin, key in crossings_behind(intent, groups, find):
         if key in held:
             found.setdefault((asset, held[key].record.id), (set(), held[key]))[0].add(origin)
-    return [Vouching(which[0], tuple(sorted(found[which][0])), found[which][1]) for which in sorted(found)]
+    return [
+        VouchedOrigins(which[0], tuple(sorted(found[which][0])), found[which][1]) for which in sorted(found)
+    ]
 
 
 def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:

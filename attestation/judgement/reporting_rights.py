@@ -24,7 +24,7 @@ from comity.protocol.writing.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Speakers:
+class ReportingRights:
     """The facts that decide whether a report counts.
 
     Attributes:
@@ -84,7 +84,7 @@ def way_up(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyReco
     return tuple(way)
 
 
-def may_report(record: AnyRecord, target: AnyRecord, speakers: Speakers) -> bool:
+def may_report(record: AnyRecord, target: AnyRecord, speakers: ReportingRights) -> bool:
     """Whether a report counts for a record: its member is entitled, and its author's credential covers the report.
 
     Entitled are the record's own member, the owners of an actuation, and the observers that policy names.
@@ -98,7 +98,7 @@ def may_report(record: AnyRecord, target: AnyRecord, speakers: Speakers) -> bool
     return record.role != "subject" or _is_within_credential(record, target, speakers)
 
 
-def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: Speakers) -> bool:
+def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: ReportingRights) -> bool:
     """Whether the author's chain was sound at the time that the report states, and covers the assets concerned.
 
     A credential that allows to observe or make all these assets covers the report. The key that signed a record may

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from comity.attestation.authority.credentials import Chain, Relied, bound_problem, read_chain
+from comity.attestation.authority.credentials import Chain, ReliedRecords, bound_problem, read_chain
 from comity.attestation.judgement.approvals import OWN_INTENT
 from comity.attestation.judgement.case import Governance
 from comity.attestation.policy.engine import CodeFacts
@@ -28,7 +28,7 @@ BY_AGENT: Final = "by_agent"
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class SignedStatement:
     """A statement about code that is in force, and the sound chain of its signer."""
 
     record: VerifiedRecord[Observation]
@@ -44,12 +44,12 @@ class Signed:
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class CountedStatements:
     """The statements that count for the code of one asset. A review that is not by a person is the word of CI."""
 
     writer: str
-    authorships: tuple[Signed, ...] = ()
-    reviews: tuple[Signed, ...] = ()
+    authorships: tuple[SignedStatement, ...] = ()
+    reviews: tuple[SignedStatement, ...] = ()
 
     def facts(self) -> CodeFacts:
         """The facts that rules read."""
@@ -82,20 +82,20 @@ def is_statement(record: AnyRecord, t: int) -> bool:
     )
 
 
-def statements(relied: Relied, governance: Governance, t: int) -> list[Signed]:
+def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[SignedStatement]:
     """The statements among some records that are in force at t, in the order of their ids."""
-    found: list[Signed] = []
+    found: list[SignedStatement] = []
     for record in only(Observation, map(relied.get, sorted(relied))):
         if record.authority is not None and is_statement(record, t):
             chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
             if isinstance(chain, Chain):
-                found.append(Signed(record, chain))
+                found.append(SignedStatement(record, chain))
     return found
 
 
 def counted(
-    signed: Iterable[Signed], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
-) -> Counted:
+    signed: Iterable[SignedStatement], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
+) -> CountedStatements:
     """The statements that count for one class of an intent. The caller checks that evidence has its source."""
     names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
     about = [
@@ -112,10 +112,12 @@ def counted(
         and review_problem(each.chain, about, requester) is None
         and any(bound_problem(each.chain, "approve", name, realm, purpose) is None for name in names)
     )
-    return Counted(intent.member, tuple(each for each in about if each.is_authorship), tuple(reviews))
+    return CountedStatements(
+        intent.member, tuple(each for each in about if each.is_authorship), tuple(reviews)
+    )
 
 
-def review_problem(reviewer: Chain, about: Sequence[Signed], requester: Chain | None) -> str | None:
+def review_problem(reviewer: Chain, about: Sequence[SignedStatement], requester: Chain | None) -> str | None:
     """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
 
     Args:

@@ -41,7 +41,7 @@ VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
 
 @dataclass(frozen=True, slots=True)
-class Permitted:
+class PermittedByQuorum:
     """A claim and the votes that carry it."""
 
     claims: tuple[Claim, ...]
@@ -66,7 +66,7 @@ class Undecided:
     needs: tuple[Need, ...]
 
 
-Tally: TypeAlias = Permitted | RefusedByQuorum | Undecided
+Tally: TypeAlias = PermittedByQuorum | RefusedByQuorum | Undecided
 
 
 class _Rank(NamedTuple):
@@ -188,7 +188,7 @@ def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
 
 
 def left_to_wait_for(
-    permitted: Permitted,
+    permitted: PermittedByQuorum,
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[Ask],
     intent: VerifiedRecord[Intent],
@@ -207,7 +207,7 @@ def left_to_wait_for(
 
 
 def could_be_more(
-    permitted: Permitted,
+    permitted: PermittedByQuorum,
     votes: Sequence[VoteRecord],
     ask: VerifiedRecord[Ask],
     intent: VerifiedRecord[Intent],
@@ -254,7 +254,7 @@ def _best_claim(
     quorum: int,
     silent: frozenset[str] = frozenset(),
     discounted: frozenset[str] = frozenset(),
-) -> Permitted | None:
+) -> PermittedByQuorum | None:
     """The most permissive claim that some quorum supports.
 
     Args:
@@ -271,7 +271,7 @@ def _best_claim(
     # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
     largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
     blocs = [alike[judgements] for judgements in largest_first]
-    best: Permitted | None = None
+    best: PermittedByQuorum | None = None
     best_rank: _Rank | None = None
     for count in range(1, len(blocs) + 1):
         for chosen_blocs in combinations(blocs, count):
@@ -301,7 +301,7 @@ def _claim(
     quorum: int,
     silent: frozenset[str],
     discounted: frozenset[str],
-) -> Permitted | None:
+) -> PermittedByQuorum | None:
     """The claim that all of these votes support together; None if they support no class together.
 
     Args:
@@ -335,7 +335,7 @@ def _claim(
     live_owners = {owner for claim in claims for owner in claim.live} - silent
     carrying = _fewest_votes(votes, live_owners, quorum, discounted)
     expires = min(vote.body.expires for vote in carrying)
-    return Permitted(tuple(claims), tuple(sorted(carrying, key=lambda vote: vote.id)), expires)
+    return PermittedByQuorum(tuple(claims), tuple(sorted(carrying, key=lambda vote: vote.id)), expires)
 
 
 def _fewest_votes(
@@ -361,7 +361,7 @@ def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation,
     return len(union(state.restrictions, obligations)) > TERMS_MAX
 
 
-def _rank(permitted: Permitted) -> _Rank:
+def _rank(permitted: PermittedByQuorum) -> _Rank:
     """Rank a permit: more items, then higher modes, then more columns, then fewer obligations, then a later end."""
     return _Rank(
         items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),

@@ -19,7 +19,7 @@ from comity.protocol.bodies.execution import Vote
 from comity.protocol.writing.verified import VerifiedRecord
 
 
-class Accused:
+class AccusationIndex:
     """The proofs of misbehaviour that one member holds, and the contradictions that they show."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from comity.protocol.writing.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class AcknowledgingMembers:
     """The members that have acknowledged a revocation or suspension.
 
     Attributes:
@@ -89,7 +89,7 @@ def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
     return False
 
 
-def reach_of(holdings: Holdings, adverse: bytes, now: int) -> Reach:
+def reach_of(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembers:
     """The members that have acknowledged a revocation or suspension, by the records that this node holds.
 
     A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
@@ -103,4 +103,4 @@ def reach_of(holdings: Holdings, adverse: bytes, now: int) -> Reach:
         if keys and keys <= _keys(holdings, adverse, member):
             acknowledged.append(member)
     missing = sorted(set(epoch.members) - set(acknowledged))
-    return Reach(tuple(acknowledged), tuple(missing), epoch.quorum)
+    return AcknowledgingMembers(tuple(acknowledged), tuple(missing), epoch.quorum)

@@ -27,7 +27,7 @@ class Choice(NamedTuple):
     epoch: bytes
 
 
-class Said(NamedTuple):
+class BallotStatements(NamedTuple):
     """The last statements of one member.
 
     Attributes:
@@ -39,7 +39,7 @@ class Said(NamedTuple):
     lock: Choice | None = None
 
 
-def may_prepare(statements: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_prepare(statements: BallotStatements, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
     """Whether a member may prepare an epoch in a ballot.
 
     It says nothing in a ballot below or at its last one. After a commit it prepares the same epoch, or one that a
@@ -59,7 +59,7 @@ def may_prepare(statements: Said, choice: Choice, prepared: AbstractSet[Choice])
     )
 
 
-def may_commit(statements: Said, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
+def may_commit(statements: BallotStatements, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
     """Whether a member may commit an epoch in a ballot: a quorum has prepared it, and the member is not further on."""
     is_committed = statements.lock is not None and statements.lock.ballot == choice.ballot
     return choice in prepared and choice.ballot >= statements.last and not is_committed
@@ -79,7 +79,7 @@ class Ballots:
         self._prepares: dict[Choice, set[str]] = {}
         self._commits: dict[Choice, dict[str, SignedRecord]] = {}
         self._committed: set[Choice] = set()
-        self._said: dict[str, Said] = {}
+        self._said: dict[str, BallotStatements] = {}
         self._opened: dict[str, list[Choice]] = {}
         for record in held:
             self.add(record)
@@ -115,7 +115,7 @@ class Ballots:
                 place = bisect_left(opened, choice)
                 if choice not in opened[place : place + 1]:
                     opened.insert(place, choice)
-        self._said[record.member] = Said(max(said.last, body.ballot), lock)
+        self._said[record.member] = BallotStatements(max(said.last, body.ballot), lock)
 
     def owner(self, ballot: int) -> str:
         """The member that opens a ballot: it prepares first, and the others follow."""
@@ -148,8 +148,8 @@ class Ballots:
         last = max((said.last for said in self._said.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
-    def said(self, member: str) -> Said:
-        return self._said.get(member, Said())
+    def said(self, member: str) -> BallotStatements:
+        return self._said.get(member, BallotStatements())
 
     def commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
         """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""

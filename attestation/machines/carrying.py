@@ -1,6 +1,6 @@
 """The carrier: a member of two coalitions that collects vouchers in the lower one, and publishes them in the upper one.
 
-There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `Collection`.
+There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `PendingVoucher`.
 
 Spec: docs/spec/recognition.md section 5.
 """
@@ -20,7 +20,7 @@ from comity.attestation.authority.recognised_coalitions import signer_of
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.records_for_ask import certificate_records, within
-from comity.attestation.machines.vouching import Examiner
+from comity.attestation.machines.vouching import VoucherChecker
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
@@ -46,7 +46,7 @@ RESENDS_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Looked:
+class CrossingCheck:
     """The carrier's own check of a crossing: why it gets no voucher, or where its data may go on to."""
 
     crossing: ToVouch
@@ -56,7 +56,7 @@ class Looked:
 
 
 @dataclass(slots=True)
-class Collection:
+class PendingVoucher:
     """One statement on its way to a quorum.
 
     Attributes:
@@ -133,13 +133,17 @@ class Carrier:
     upper: Holdings
     author: Author
 
-    def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, Looked]:
+    def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry."""
-        governance, to, found = self.lower.governance(), self.upper.epoch.coalition, dict[bytes, Looked]()
+        governance, to, found = (
+            self.lower.governance(),
+            self.upper.epoch.coalition,
+            dict[bytes, CrossingCheck](),
+        )
         if governance is None:
             return found
         examiner, destinations = (
-            Examiner(self.lower, governance, self.author.member, now),
+            VoucherChecker(self.lower, governance, self.author.member, now),
             self._destinations(now),
         )
         for crossing in crossings:
@@ -150,7 +154,7 @@ class Carrier:
                 if not examiner.not_agreeing(crossing.versions, crossing.state.owners, d)
             )
             vouchers = tuple(examiner.vouchers.values())
-            found[crossing.entry(to)] = Looked(
+            found[crossing.entry(to)] = CrossingCheck(
                 crossing, objection.cause if objection else None, frozenset(agreed), vouchers
             )
             examiner.vouchers.clear()
@@ -171,7 +175,7 @@ class Carrier:
         return {each for member in self.upper.epoch.members for each in by_member.get(member, [])[:share]}
 
     def to_take_back(
-        self, looked: Mapping[bytes, Looked], now: int, doubted: Container[bytes] = ()
+        self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
     ) -> list[SignedRecord]:
         """Revoke the own vouchers that say more than the checks have found.
 
@@ -189,7 +193,7 @@ class Carrier:
                 said.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
         return said
 
-    def plan(self, looked: Mapping[bytes, Looked], now: int) -> list[Collection]:
+    def plan(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
         """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
         member, lower = self.author.member, self.lower.epoch.coalition
         sound = {entry: each for entry, each in looked.items() if each.objection is None}
@@ -205,7 +209,7 @@ class Carrier:
             batches = list(_batches({entry: sound[entry] for entry in sound.keys() - set(fresh)}))
         return [self._collection(each, now) for each in batches]
 
-    def _collection(self, batch: Mapping[bytes, Looked], now: int) -> Collection:
+    def _collection(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
         epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
         # The clocks of the others may be behind.
         end = now + VOUCHER_S - ASK_PAST_S
@@ -216,9 +220,9 @@ class Carrier:
             tuple(each.crossing for each in batch.values()),
             sorted(r.encoded() for r in below),
         )
-        return Collection(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
+        return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
 
-    def voucher(self, collection: Collection, now: int) -> list[SignedRecord]:
+    def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
         """The voucher of a complete collection, after the epochs that it needs."""
         chain = self._chain(now)[: collection.epoch.number + 1]
         words = tuple(collection.words[member] for member in sorted(collection.words))
@@ -245,9 +249,9 @@ class Carrier:
         return chain
 
 
-def _batches(looked: Mapping[bytes, Looked]) -> Iterator[dict[bytes, Looked]]:
+def _batches(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
     """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
-    batch, onward, versions, size = dict[bytes, Looked](), frozenset[Destination](), 0, 0
+    batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
     for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
         more, larger = len(check.crossing.versions), len(encode(check.crossing))
         if batch and (

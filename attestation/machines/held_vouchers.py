@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.judgement.adverse import weigh_adverse
-from comity.attestation.judgement.recognition import Accepted, Key, accepted, crossings_behind
-from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.recognition import AcceptedVoucher, Key, accepted, crossings_behind
+from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.deciding.vouchers import RecognisedEpoch, Voucher
@@ -21,7 +21,7 @@ def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> s
     return {key for _, _, key in crossings_behind(intent, intent.body.classes, holdings.get)}
 
 
-def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Accepted]:
+def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
     """The vouchers of a carrier that count at t, beginning with the one that ends last."""
     governance = holdings.governance()
     unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
@@ -33,18 +33,18 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
             relied = {
                 each.id: each for each in (record, *holdings.get_all(record.body.epochs, RecognisedEpoch))
             }
-            speakers = Speakers(governance.epoch, governance.taxonomy)
+            speakers = ReportingRights(governance.epoch, governance.taxonomy)
             if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
                 continue
         yield found
 
 
-def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, Accepted]:
+def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, AcceptedVoucher]:
     """For each of some keys, the voucher that counts at t and ends last, if there is one."""
     wanted: dict[str, set[Key]] = {}
     for key in keys:
         wanted.setdefault(key[0], set()).add(key)
-    found: dict[Key, Accepted] = {}
+    found: dict[Key, AcceptedVoucher] = {}
     for carrier, lacking in sorted(wanted.items()):
         for voucher in standing_vouchers(holdings, carrier, t):
             covered = lacking.intersection(voucher.covered())

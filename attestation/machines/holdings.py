@@ -20,8 +20,8 @@ from comity.attestation.authority.waiting_records import WaitingRecords
 from comity.attestation.judgement.adverse import may_take_back
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.judgement.reporting_rights import credentials_above
-from comity.attestation.machines.accusations import Accused
-from comity.attestation.machines.acknowledgements import Acknowledged
+from comity.attestation.machines.accusations import AccusationIndex
+from comity.attestation.machines.acknowledgements import AcknowledgementIndex
 from comity.attestation.machines.ballots import Ballots
 from comity.attestation.machines.launches import Launches
 from comity.attestation.machines.pending_intent import News
@@ -154,8 +154,8 @@ class Holdings:
         self.vouchers: dict[str, list[VoucherEntry]] = {}
         """The vouchers of each member, in ascending order."""
         self.launches = Launches(load_launches)
-        self.accused = Accused()
-        self.acknowledged = Acknowledged()
+        self.accused = AccusationIndex()
+        self.acknowledged = AcknowledgementIndex()
         self.sets_aside: Callable[[bytes], bool] = lambda _: False
         """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
         self.holder = ""

@@ -21,13 +21,13 @@ from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import (
     ANCESTOR_FAILED,
     OUT_OF_DATE,
-    Adverse,
+    AdverseEffects,
     is_out_of_date,
     says_out_of_date,
     weigh_adverse,
 )
 from comity.attestation.judgement.claims import read_version
-from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.bodies.execution import Actuation, Intent, Metering, Observation
@@ -39,7 +39,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
-Made: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[Actuation]
 
 FAILED: Final = "verification_failed"
 """The code of the finding on which a writer takes back its own version."""
@@ -61,7 +61,7 @@ class Soundness(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class SpokenAgainst:
+class VersionFindings:
     """The findings against one version, weighed as this node would weigh them as a voter.
 
     Attributes:
@@ -78,7 +78,7 @@ class SpokenAgainst:
         return bool(self.codes) or self.marked
 
 
-def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
+def against(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
     """The findings against a version that count now; None if they cannot be weighed yet.
 
     They cannot be weighed until the taxonomy and policies of the epoch have arrived.
@@ -89,7 +89,7 @@ def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
     codes = {finding.cause.code for finding in found.against.get(made.id, ())}
     if made.id in found.struck:
         codes.add(found.struck[made.id])
-    return SpokenAgainst(frozenset(codes), made.id in found.marked)
+    return VersionFindings(frozenset(codes), made.id in found.marked)
 
 
 def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
@@ -100,7 +100,7 @@ def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
     return found is not None and is_out_of_date(found, version)
 
 
-def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
+def weighed(holdings: Holdings, made: VersionRecord, now: int) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
@@ -109,7 +109,7 @@ def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
     if governance is None:
         return None
     candidates, links = adverse_to({made.id}, holdings)
-    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
+    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
     whole = (*candidates.values(), *holdings.slot_rivals(made))
     return weigh_adverse(whole, made, None, {made.id: made}, {}, speakers, now)
 
@@ -147,7 +147,7 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     )
 
 
-def versions_before(holdings: Holdings, made: Made) -> Iterator[Made]:
+def versions_before(holdings: Holdings, made: VersionRecord) -> Iterator[VersionRecord]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
@@ -168,11 +168,11 @@ def versions_before(holdings: Holdings, made: Made) -> Iterator[Made]:
 def take_back(
     holdings: Holdings,
     author: Author,
-    made: Made,
+    made: VersionRecord,
     now: int,
     *,
     is_newest: bool,
-    is_cleared: Callable[[Made], bool],
+    is_cleared: Callable[[VersionRecord], bool],
 ) -> SignedRecord | None:
     """Take back this organization's own version if a verification that counts has failed.
 
@@ -213,7 +213,9 @@ def take_back(
         return None
 
 
-def _can_be_put_back(holdings: Holdings, made: Made, is_cleared: Callable[[Made], bool]) -> bool:
+def _can_be_put_back(
+    holdings: Holdings, made: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
+) -> bool:
     """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
 
     Versions in one of the realms `APART` replace no earlier version.
@@ -228,7 +230,7 @@ def _can_be_put_back(holdings: Holdings, made: Made, is_cleared: Callable[[Made]
     return False
 
 
-def _is_held_to(before: Made, made: Made, withheld: set[str]) -> bool:
+def _is_held_to(before: VersionRecord, made: VersionRecord, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
     kept, wanted = (
         state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
@@ -252,7 +254,7 @@ def is_as_strict(one: Obligation, other: Obligation) -> bool:
 def mark(
     holdings: Holdings,
     author: Author,
-    made: Made,
+    made: VersionRecord,
     now: int,
     origins: Iterable[tuple[Soundness, bytes]] = (),
     *,
@@ -300,7 +302,7 @@ def mark(
     return tuple(said)
 
 
-def marked_for_inputs(holdings: Holdings, made: Made, now: int) -> Soundness:
+def marked_for_inputs(holdings: Holdings, made: VersionRecord, now: int) -> Soundness:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
     found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
     said = holdings.get_all(found.ids if found is not None else (), Observation)

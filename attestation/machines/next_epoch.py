@@ -100,7 +100,7 @@ def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
     return Proposal(min(until or ends, ends), reason, withdrawn, declined)
 
 
-class Succession:
+class EpochDrafts:
     """The drafts of the next epoch, and the ballots on them.
 
     Args:

@@ -46,12 +46,12 @@ KEYS_MAX: Final = 16_384
 
 
 @dataclass(slots=True)
-class Pursuit:
+class TrackedIntent:
     """One intent on its way to a decision.
 
     Attributes:
         considered: the records that were relied on, and the adverse records against them, by id.
-        awaited: what else new records may speak of that concerns the intent, as in `Gathered`.
+        awaited: what else new records may speak of that concerns the intent, as in `RecordsForAsk`.
         together: whether the classes have to be made together. If so, a permit is not used while some classes wait.
         collects: whether the first ask waits for vouchers, and for nothing else.
         waits_until: the end of the wait for votes. It is later if more of the lineage is sent.
@@ -156,16 +156,16 @@ class News:
         elif isinstance(body, Transition):
             self._patterns.add(body.asset)
 
-    def concerns(self, pursuit: Pursuit) -> bool:
+    def concerns(self, tracked: TrackedIntent) -> bool:
         """Whether the records may change what an ask for this intent relies on, or what counts against it."""
         return (
             len(self._keys) > KEYS_MAX
-            or not self._keys.isdisjoint(pursuit.considered)
-            or not self._keys.isdisjoint(pursuit.awaited)
+            or not self._keys.isdisjoint(tracked.considered)
+            or not self._keys.isdisjoint(tracked.awaited)
             or any(
                 pattern_matches(p, group.asset)
                 for p in self._patterns
-                for group in pursuit.intent.body.classes
+                for group in tracked.intent.body.classes
             )
         )
 
@@ -178,7 +178,7 @@ def pause_after(asks: int) -> float:
     return pause
 
 
-def some_of(waiting: list[Pursuit]) -> list[Pursuit]:
+def some_of(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
     """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
     return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
 

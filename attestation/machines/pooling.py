@@ -14,8 +14,8 @@ from comity.protocol.pooling.records import Offer, Question, is_answer, offer_na
 from comity.protocol.pooling.terms import Terms
 from comity.protocol.writing.verified import VerifiedRecord
 
-Offered: TypeAlias = VerifiedRecord[Offer]
-Asked: TypeAlias = VerifiedRecord[Question]
+OfferRecord: TypeAlias = VerifiedRecord[Offer]
+QuestionRecord: TypeAlias = VerifiedRecord[Question]
 
 
 def tables_in_force(holdings: Holdings) -> dict[str, Terms]:
@@ -30,10 +30,10 @@ def terms_named(holdings: Holdings, digest: bytes) -> Terms | None:
     return next((terms for terms in tables if terms_digest(terms) == digest), None)
 
 
-def offers_of(holdings: Holdings, table: str) -> dict[str, Offered]:
+def offers_of(holdings: Holdings, table: str) -> dict[str, OfferRecord]:
     """By member: its newest offer of a table that it has not withdrawn. The offer may have ended."""
     offers = (offer for offer in holdings.every(Offer) if offer.body.table == table)
-    newest: dict[str, Offered] = {}
+    newest: dict[str, OfferRecord] = {}
     for offer in sorted(offers, key=lambda offer: (offer.header.at, offer.id)):
         if offer.member not in holdings.epoch.members:
             continue
@@ -42,11 +42,11 @@ def offers_of(holdings: Holdings, table: str) -> dict[str, Offered]:
     return dict(sorted(newest.items()))
 
 
-def is_withdrawn(holdings: Holdings, offer: Offered) -> bool:
+def is_withdrawn(holdings: Holdings, offer: OfferRecord) -> bool:
     return any("revokes" in record.record.kind.traits for record in holdings.adverse_about({offer.id}))
 
 
-def why_ended(holdings: Holdings, record: Offered | Asked, t: int) -> str:
+def why_ended(holdings: Holdings, record: OfferRecord | QuestionRecord, t: int) -> str:
     """Why an offer or a question is not in force at t; empty if it is."""
     terms = tables_in_force(holdings).get(record.body.table)
     if terms is None or terms_digest(terms) != record.body.terms:
@@ -56,19 +56,19 @@ def why_ended(holdings: Holdings, record: Offered | Asked, t: int) -> str:
     return ""
 
 
-def question_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Asked | None:
+def question_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> QuestionRecord | None:
     """The question of an answer, or of pooled figures. Only the question's coalition has it."""
     intent = holdings.get(made.body.intent, Intent)
     return holdings.get(intent.body.code.digest, Question) if intent is not None else None
 
 
-def offer_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Offered | None:
+def offer_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> OfferRecord | None:
     """The offer under which an answer was made; None for any other version."""
     intent = holdings.get(made.body.intent, Intent) if is_answer(made.body.asset) else None
     return holdings.get(offer_named(intent.body.code.revision), Offer) if intent is not None else None
 
 
-def approvals_under(holdings: Holdings, offer: Offered | None) -> tuple[str, ...]:
+def approvals_under(holdings: Holdings, offer: OfferRecord | None) -> tuple[str, ...]:
     """The classes of authority that approve each answer under an offer: that of the terms, and the site's own."""
     if offer is None:
         return ()

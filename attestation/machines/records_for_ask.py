@@ -18,7 +18,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
-from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.machines.held_vouchers import keys_needed, vouchers_for
 from comity.attestation.machines.holdings import Holdings
@@ -62,7 +62,7 @@ RECORDS_PER_S: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class RecordsForAsk:
     """The records that an ask can rely on.
 
     Attributes:
@@ -90,7 +90,7 @@ class Gathered:
 
 def gather(
     intent: VerifiedRecord[Intent], holdings: Holdings, t: int, offered: Iterable[AnyRecord] = ()
-) -> Gathered:
+) -> RecordsForAsk:
     """The records to rely on.
 
     Args:
@@ -143,7 +143,7 @@ def gather(
         missing, owners, (key for each in _evidence(chosen) for key in (each.context.code, each.type))
     )
     awaited.update(group.source for group in intent.body.classes if group.source is not None)
-    return Gathered(chosen, lineage, frozenset(awaited), epochs)
+    return RecordsForAsk(chosen, lineage, frozenset(awaited), epochs)
 
 
 def _helpful(
@@ -237,7 +237,7 @@ def _names_against(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: 
     governance = holdings.governance() if candidates else None
     if governance is None:
         return rivals
-    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, above)
+    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, above)
     return rivals + len(weigh_adverse(candidates.values(), intent, None, whole, {}, speakers, t).ids)
 
 

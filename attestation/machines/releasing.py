@@ -46,7 +46,7 @@ APPROVALS_NAMED_MAX: Final = 15
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class ReleaseNeeds:
     """The reasons why a member may not get a copy yet. If there are none, it may.
 
     Attributes:
@@ -218,15 +218,15 @@ def classes_for_version(
 
 def lacking(
     holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation], member: str, t: int
-) -> Lacking:
+) -> ReleaseNeeds:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count."""
     if out_of_date(holdings, made.id, t):
-        return Lacking(out_of_date=(made.body.asset,))
+        return ReleaseNeeds(out_of_date=(made.body.asset,))
     policies = [bundle.policy for bundle in governance.bundles]
     state = made.header.governance
     of_answer = approvals_under(holdings, offer_behind(holdings, made))
     if state is None or not (of_answer or any(policy.releases for policy in policies)):
-        return Lacking()
+        return ReleaseNeeds()
     # A version is also released as what its asset is today.
     today = (rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(made.body.asset)))
     classes = tuple(sorted({*state.data_classes, *today}))
@@ -252,7 +252,7 @@ def lacking(
         made.member,
         member,
     }
-    return Lacking(
+    return ReleaseNeeds(
         withheld=terms.withheld,
         approvals=tuple(name for name in terms.approvals if name not in approved),
         owners=tuple(

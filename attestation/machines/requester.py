@@ -24,7 +24,7 @@ from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import (
-    Permitted,
+    PermittedByQuorum,
     RefusedByQuorum,
     Undecided,
     contradicted,
@@ -37,15 +37,15 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pending_intent import (
     ENDED,
     UNDECIDED,
-    Pursuit,
     Standing,
+    TrackedIntent,
     decisive,
     pause_after,
     some_of,
 )
 from comity.attestation.machines.records_for_ask import (
     VOTES_WAIT_S,
-    Gathered,
+    RecordsForAsk,
     attached_to,
     gather,
     votes_wait_s,
@@ -53,20 +53,20 @@ from comity.attestation.machines.records_for_ask import (
 )
 from comity.attestation.machines.requester_events import (
     AskAgain,
-    Attested,
-    Declined,
     Effect,
     Event,
+    EvidenceArrived,
     IntentFiled,
-    Narrowed,
+    IntentWithdrawn,
     NewsArrived,
+    PermitNarrowed,
     SendAsk,
-    Settled,
+    StandingChanged,
     StoreOwn,
     TimePassed,
     VoteArrived,
+    VoterAbstained,
     WakeAt,
-    Withdrawn,
 )
 from comity.attestation.machines.voter import adverse_to, build_case
 from comity.protocol.bodies.execution import Intent, Observation, Permit, Refusal, Vote
@@ -126,48 +126,48 @@ class Requester:
         author: Author,
         holdings: Holdings,
         started: int,
-        load: Callable[[bytes], Pursuit | None] | None = None,
+        load: Callable[[bytes], TrackedIntent | None] | None = None,
     ) -> None:
         self._author = author
         self._holdings = holdings
         self._started = started
         self._load = load
-        self._under_way: dict[bytes, Pursuit] = {}
-        self._finished: OrderedDict[bytes, Pursuit] = OrderedDict()
+        self._under_way: dict[bytes, TrackedIntent] = {}
+        self._finished: OrderedDict[bytes, TrackedIntent] = OrderedDict()
         self._by_ask: dict[bytes, bytes] = {}
         self._turn = 0
 
-    def peek(self, intent: bytes) -> Pursuit | None:
+    def peek(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
         return self._under_way.get(intent) or self._finished.get(intent)
 
-    def pursuit(self, intent: bytes) -> Pursuit | None:
+    def tracked(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
-        pursuit = self.peek(intent)
-        if pursuit is None and self._load is not None:
-            pursuit = self._load(intent)
-        if pursuit is not None:
-            self._remember(pursuit)
-        return pursuit
+        tracked = self.peek(intent)
+        if tracked is None and self._load is not None:
+            tracked = self._load(intent)
+        if tracked is not None:
+            self._remember(tracked)
+        return tracked
 
-    def under_way(self) -> tuple[Pursuit, ...]:
+    def under_way(self) -> tuple[TrackedIntent, ...]:
         """The intents that news or time may change, in the order of their ids."""
         return tuple(self._under_way[intent_id] for intent_id in sorted(self._under_way))
 
-    def pursuits(self) -> tuple[Pursuit, ...]:
+    def tracked_intents(self) -> tuple[TrackedIntent, ...]:
         """The intents in memory: all that are under way, and the finished ones that were used last."""
         in_memory = {**self._finished, **self._under_way}
         return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
-    def _remember(self, pursuit: Pursuit) -> None:
+    def _remember(self, tracked: TrackedIntent) -> None:
         """Keep an intent in memory while it is under way, or among the finished ones that were used last."""
-        intent = pursuit.intent.id
-        if pursuit.is_under_way():
+        intent = tracked.intent.id
+        if tracked.is_under_way():
             self._finished.pop(intent, None)
-            self._under_way[intent] = pursuit
+            self._under_way[intent] = tracked
             return
         self._under_way.pop(intent, None)
-        self._finished[intent] = pursuit
+        self._finished[intent] = tracked
         self._finished.move_to_end(intent)
         while len(self._finished) > OVER_KEPT_MAX and self._load is not None:
             self._finished.popitem(last=False)
@@ -177,19 +177,19 @@ class Requester:
         match event:
             case IntentFiled():
                 return self._file_intent(now, event)
-            case Attested():
+            case EvidenceArrived():
                 return self._take_evidence(now, event)
             case VoteArrived():
                 return self._count_vote(now, event)
-            case Declined():
+            case VoterAbstained():
                 return self._take_decline(now, event)
             case NewsArrived():
                 return self._take_news(now, event.members)
             case AskAgain():
                 return self._ask_again(now, event.intent)
-            case Withdrawn():
+            case IntentWithdrawn():
                 return self._withdraw(event.intent)
-            case Narrowed():
+            case PermitNarrowed():
                 return self._narrow(event)
             case TimePassed():
                 return self._tick(now)
@@ -203,12 +203,12 @@ class Requester:
         intent = self._holdings.get(event.intent.id, Intent)
         if intent is None:
             raise LocalProtocolError("an intent that was filed here does not verify")
-        known = self.pursuit(intent.id)
+        known = self.tracked(intent.id)
         if known is not None:
-            return (Settled(intent.id, known.standing),)
+            return (StandingChanged(intent.id, known.standing),)
         verified_offers = (self._holdings.get(record.id) for record in event.offered)
         offered = tuple(record for record in verified_offers if record is not None)
-        pursuit = Pursuit(
+        tracked = TrackedIntent(
             intent=intent,
             offered=offered,
             after=event.after,
@@ -216,83 +216,83 @@ class Requester:
             asks=event.asks,
             backoff=pause_after(event.asks),
         )
-        self._remember(pursuit)
+        self._remember(tracked)
         admitted = (verified.record for verified in admission.admitted)
         unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
         stored = StoreOwn((*event.offered, *unparked, event.intent))
         if event.asks:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
-            pursuit.standing, pursuit.ask_next = "held", now
+            tracked.standing, tracked.ask_next = "held", now
             return (stored, WakeAt(now))
         if event.attests or event.collects:
-            pursuit.collects = not event.attests
-            pursuit.standing, pursuit.ask_next = "held", now + EVIDENCE_WAIT_S
-            return (stored, WakeAt(pursuit.ask_next))
-        return (stored, *self._ask(now, pursuit))
+            tracked.collects = not event.attests
+            tracked.standing, tracked.ask_next = "held", now + EVIDENCE_WAIT_S
+            return (stored, WakeAt(tracked.ask_next))
+        return (stored, *self._ask(now, tracked))
 
-    def _take_evidence(self, now: float, event: Attested) -> tuple[Effect, ...]:
+    def _take_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
         """Take new evidence. A deferred intent is asked for again if that changes the own judgement."""
-        pursuit = self.pursuit(event.intent)
-        if pursuit is None or pursuit.standing in ENDED:
+        tracked = self.tracked(event.intent)
+        if tracked is None or tracked.standing in ENDED:
             return ()
         self._holdings.admit((event.attestation,))
         evidence = self._holdings.get(event.attestation.id)
         if evidence is None:
             raise LocalProtocolError("evidence that was written here does not verify")
-        other_offers = (record for record in pursuit.offered if record.header.kind != "attestation")
-        pursuit.offered = (*other_offers, evidence)
-        if pursuit.standing == "asking" and not event.asks:
+        other_offers = (record for record in tracked.offered if record.header.kind != "attestation")
+        tracked.offered = (*other_offers, evidence)
+        if tracked.standing == "asking" and not event.asks:
             # A set, even an empty one, marks news to look at when the open ask is over.
-            pursuit.meanwhile = pursuit.meanwhile or set()
+            tracked.meanwhile = tracked.meanwhile or set()
         stored = StoreOwn((event.attestation,))
-        must_ask = event.asks or (pursuit.is_waiting() and self._judgement_changes(now, pursuit))
-        return (stored, *self._ask(now, pursuit)) if must_ask else (stored,)
+        must_ask = event.asks or (tracked.is_waiting() and self._judgement_changes(now, tracked))
+        return (stored, *self._ask(now, tracked)) if must_ask else (stored,)
 
-    def _ask(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
+    def _ask(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
 
         The intent expires if it is too old or has used up its asks.
         """
-        if pursuit.asks >= ASKS_PER_INTENT_MAX or pursuit.is_old(now):
-            return self._expire(pursuit)
-        last_t = max(pursuit.ask.body.t if pursuit.ask is not None else 0, pursuit.after)
+        if tracked.asks >= ASKS_PER_INTENT_MAX or tracked.is_old(now):
+            return self._expire(tracked)
+        last_t = max(tracked.ask.body.t if tracked.ask is not None else 0, tracked.after)
         # No vote on a t before the epoch counts.
         epoch_start = self._holdings.epoch.body.started
         t = max(int(now), last_t + 1, self._started + START_MARGIN_S + 1, epoch_start)
         if t > now + ASK_AHEAD_S - 1:
-            pursuit.standing = "held"
-            pursuit.ask_next = float(t - ASK_AHEAD_S + 1)
-            self._remember(pursuit)
-            return (WakeAt(pursuit.ask_next),)
-        relied = gather(pursuit.intent, self._holdings, t, pursuit.offered)
+            tracked.standing = "held"
+            tracked.ask_next = float(t - ASK_AHEAD_S + 1)
+            self._remember(tracked)
+            return (WakeAt(tracked.ask_next),)
+        relied = gather(tracked.intent, self._holdings, t, tracked.offered)
         epoch = self._holdings.epoch
-        ask = self._sign(pursuit, relied.ask(pursuit.intent.id, epoch, t), t)
+        ask = self._sign(tracked, relied.ask(tracked.intent.id, epoch, t), t)
         self._holdings.hold(ask)
-        pursuit.attached = attached_to(pursuit.intent, relied.all())
-        if pursuit.ask is not None:
-            self._by_ask.pop(pursuit.ask.id, None)
-        pursuit.ask, pursuit.considered = ask, self._ids_at_hand(pursuit, relied)
-        pursuit.votes, pursuit.declined, pursuit.resent = {}, {}, {}
-        pursuit.meanwhile = None
-        pursuit.asks += 1
-        pursuit.asked_at, pursuit.waits_until = now, now + votes_wait_s(pursuit.attached)
-        pursuit.ask_next = None
-        pursuit.standing = "asking"
-        self._remember(pursuit)
-        self._by_ask[ask.id] = pursuit.intent.id
+        tracked.attached = attached_to(tracked.intent, relied.all())
+        if tracked.ask is not None:
+            self._by_ask.pop(tracked.ask.id, None)
+        tracked.ask, tracked.considered = ask, self._ids_at_hand(tracked, relied)
+        tracked.votes, tracked.declined, tracked.resent = {}, {}, {}
+        tracked.meanwhile = None
+        tracked.asks += 1
+        tracked.asked_at, tracked.waits_until = now, now + votes_wait_s(tracked.attached)
+        tracked.ask_next = None
+        tracked.standing = "asking"
+        self._remember(tracked)
+        self._by_ask[ask.id] = tracked.intent.id
         return (
             StoreOwn((ask.record,)),
-            SendAsk(ask.record, pursuit.attached, tuple(sorted(epoch.members))),
-            WakeAt(pursuit.waits_until),
+            SendAsk(ask.record, tracked.attached, tuple(sorted(epoch.members))),
+            WakeAt(tracked.waits_until),
         )
 
-    def _pursuit_of_ask(self, ask: bytes) -> Pursuit | None:
+    def _tracked_of_ask(self, ask: bytes) -> TrackedIntent | None:
         intent = self._by_ask.get(ask)
         return self._under_way.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
-        pursuit = self._pursuit_of_ask(event.ask)
-        if pursuit is None or pursuit.standing != "asking" or pursuit.ask is None:
+        tracked = self._tracked_of_ask(event.ask)
+        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
         if event.vote.header.kind != "vote":
             # A record of another kind would be held but not stored, and then ignored when another peer sends it.
@@ -301,69 +301,69 @@ class Requester:
         vote = self._holdings.get(event.vote.id, Vote)
         if vote is None:
             return ()
-        if countable((vote,), pursuit.ask, pursuit.intent, self._holdings.epoch):
-            pursuit.votes.setdefault(vote.member, vote)
+        if countable((vote,), tracked.ask, tracked.intent, self._holdings.epoch):
+            tracked.votes.setdefault(vote.member, vote)
         else:
-            pursuit.declined.setdefault(vote.member, "vote_wrong")
-        return self._conclude(now, pursuit)
+            tracked.declined.setdefault(vote.member, "vote_wrong")
+        return self._conclude(now, tracked)
 
-    def _take_decline(self, now: float, event: Declined) -> tuple[Effect, ...]:
+    def _take_decline(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
         """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
-        pursuit = self._pursuit_of_ask(event.ask)
-        if pursuit is None or pursuit.standing != "asking" or pursuit.ask is None:
+        tracked = self._tracked_of_ask(event.ask)
+        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
-        sent = pursuit.resent.setdefault(event.member, set())
+        sent = tracked.resent.setdefault(event.member, set())
         wanted, _ = lineage_of(
             (record_id for record_id in event.missing if record_id not in sent), self._holdings.get
         )
         if not wanted:
-            pursuit.declined[event.member] = event.code
-            return self._conclude(now, pursuit)
+            tracked.declined[event.member] = event.code
+            return self._conclude(now, tracked)
         # Send the same ask, with the same t, together with the records that the voter lacks.
-        first_attached = () if sent else pursuit.attached
+        first_attached = () if sent else tracked.attached
         lacked = within(FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted)))
         sent.update(record.id for record in lacked)
         attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
-        resend = SendAsk(pursuit.ask.record, attached, (event.member,))
+        resend = SendAsk(tracked.ask.record, attached, (event.member,))
         # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
         # records than it can name or one frame can hold.
-        until = min(now + votes_wait_s(attached), pursuit.asked_at + ASK_PAST_S - ASK_AHEAD_S)
-        pursuit.waits_until = max(pursuit.waits_until, until)
-        return (resend, WakeAt(pursuit.waits_until))
+        until = min(now + votes_wait_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
+        tracked.waits_until = max(tracked.waits_until, until)
+        return (resend, WakeAt(tracked.waits_until))
 
-    def _conclude(self, now: float, pursuit: Pursuit, *, waited: bool = False) -> tuple[Effect, ...]:
+    def _conclude(self, now: float, tracked: TrackedIntent, *, waited: bool = False) -> tuple[Effect, ...]:
         """Settle an intent when no better result is possible, all members have answered, or the wait is over.
 
         Args:
             waited: whether the wait is over. Only `TimePassed` says so: this node may have judged for longer than the
                 wait, and the answers that arrived meanwhile come before that event.
         """
-        if pursuit.ask is None:
+        if tracked.ask is None:
             return ()
         epoch = self._holdings.epoch
-        votes = tuple(pursuit.votes.values())
-        answered = set(pursuit.votes) | set(pursuit.declined)
+        votes = tuple(tracked.votes.values())
+        answered = set(tracked.votes) | set(tracked.declined)
         is_final = waited or answered >= set(epoch.members)
         if len(votes) < epoch.quorum and not is_final:
             return ()
         discounted = self._holdings.discounted(epoch.id)
-        result = tally(votes, pursuit.ask, pursuit.intent, epoch, discounted)
-        if isinstance(result, Permitted) and pursuit.together:
-            result = left_to_wait_for(result, votes, pursuit.ask, pursuit.intent, epoch, discounted) or result
-        if isinstance(result, Permitted):
+        result = tally(votes, tracked.ask, tracked.intent, epoch, discounted)
+        if isinstance(result, PermittedByQuorum) and tracked.together:
+            result = left_to_wait_for(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
+        if isinstance(result, PermittedByQuorum):
             silent = frozenset(epoch.members) - answered
-            return self._permit_or_wait(now, pursuit, result, silent, discounted, is_final=is_final)
+            return self._permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
         if isinstance(result, RefusedByQuorum):
-            return self._refuse(pursuit, result)
+            return self._refuse(tracked, result)
         if not is_final:
             return ()
-        return self._defer(now, pursuit, result, epoch.quorum)
+        return self._defer(now, tracked, result, epoch.quorum)
 
     def _permit_or_wait(
         self,
         now: float,
-        pursuit: Pursuit,
-        permitted: Permitted,
+        tracked: TrackedIntent,
+        permitted: PermittedByQuorum,
         silent: frozenset[str],
         discounted: frozenset[str],
         *,
@@ -374,30 +374,33 @@ class Requester:
         Args:
             is_final: whether all members have answered, or the wait is over.
         """
-        ask, epoch, votes = pursuit.last_ask(), self._holdings.epoch, tuple(pursuit.votes.values())
+        ask, epoch, votes = tracked.last_ask(), self._holdings.epoch, tuple(tracked.votes.values())
         suspects = contradicted(votes, epoch)
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
             # A false vote does no harm to a claim. But no bundle with it can be judged again.
-            without_suspects = tally(votes, ask, pursuit.intent, epoch, discounted | suspects)
-            if isinstance(without_suspects, Permitted) and without_suspects.claims == permitted.claims:
+            without_suspects = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
+            if (
+                isinstance(without_suspects, PermittedByQuorum)
+                and without_suspects.claims == permitted.claims
+            ):
                 permitted = without_suspects
             elif not is_final:
                 return ()
-            elif silent and now < pursuit.asked_at + BETTER_VOTES_S:
-                pursuit.waits_until = now + votes_wait_s(pursuit.attached)
-                resend = SendAsk(ask.record, pursuit.attached, tuple(sorted(silent)))
-                return (resend, WakeAt(pursuit.waits_until))
-        if not is_final and could_be_more(permitted, votes, ask, pursuit.intent, epoch, silent, discounted):
+            elif silent and now < tracked.asked_at + BETTER_VOTES_S:
+                tracked.waits_until = now + votes_wait_s(tracked.attached)
+                resend = SendAsk(ask.record, tracked.attached, tuple(sorted(silent)))
+                return (resend, WakeAt(tracked.waits_until))
+        if not is_final and could_be_more(permitted, votes, ask, tracked.intent, epoch, silent, discounted):
             return ()
-        return self._permit(pursuit, permitted)
+        return self._permit(tracked, permitted)
 
-    def _permit(self, pursuit: Pursuit, result: Permitted) -> tuple[Effect, ...]:
-        ask = pursuit.last_ask()
+    def _permit(self, tracked: TrackedIntent, result: PermittedByQuorum) -> tuple[Effect, ...]:
+        ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Permit(
             salt=NO_SALT,
-            intent=pursuit.intent.id,
+            intent=tracked.intent.id,
             ask=ask.id,
             t=ask.body.t,
             scope=epoch.coalition,
@@ -406,219 +409,221 @@ class Requester:
             votes=tuple(sorted(vote.id for vote in result.votes)),
             expires=result.expires,
         )
-        pursuit.permit = self._sign(pursuit, body, body.t)
-        self._holdings.hold(pursuit.permit)
+        tracked.permit = self._sign(tracked, body, body.t)
+        self._holdings.hold(tracked.permit)
         judgements = (judgement for vote in result.votes for judgement in vote.body.judgements)
         causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
-        pursuit.causes = union(tuple(causes))
-        pursuit.needs = ()
-        stored = (*pursuit.signed_votes(), pursuit.permit.record)
-        return (StoreOwn(stored), *self._settle(pursuit, "permitted"))
+        tracked.causes = union(tuple(causes))
+        tracked.needs = ()
+        stored = (*tracked.signed_votes(), tracked.permit.record)
+        return (StoreOwn(stored), *self._settle(tracked, "permitted"))
 
-    def _narrow(self, event: Narrowed) -> tuple[Effect, ...]:
+    def _narrow(self, event: PermitNarrowed) -> tuple[Effect, ...]:
         """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
-        pursuit = self.pursuit(event.intent)
-        if pursuit is None or pursuit.permit is None:
+        tracked = self.tracked(event.intent)
+        if tracked is None or tracked.permit is None:
             return ()
-        body = msgspec.structs.replace(pursuit.permit.body, salt=NO_SALT, claims=event.claims)
-        pursuit.permit = self._sign(pursuit, body, pursuit.permit.header.at + 1)
-        self._holdings.hold(pursuit.permit)
-        return (StoreOwn((pursuit.permit.record,)),)
+        body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, claims=event.claims)
+        tracked.permit = self._sign(tracked, body, tracked.permit.header.at + 1)
+        self._holdings.hold(tracked.permit)
+        return (StoreOwn((tracked.permit.record,)),)
 
-    def _refuse(self, pursuit: Pursuit, result: RefusedByQuorum) -> tuple[Effect, ...]:
-        ask = pursuit.last_ask()
+    def _refuse(self, tracked: TrackedIntent, result: RefusedByQuorum) -> tuple[Effect, ...]:
+        ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Refusal(
             salt=NO_SALT,
-            intent=pursuit.intent.id,
+            intent=tracked.intent.id,
             ask=ask.id,
             t=ask.body.t,
             scope=epoch.coalition,
             epoch=epoch.id,
             votes=tuple(sorted(vote.id for vote in result.votes)),
         )
-        pursuit.refusal = self._sign(pursuit, body, body.t)
-        self._holdings.hold(pursuit.refusal)
-        pursuit.causes, pursuit.needs = result.causes, ()
-        stored = (*pursuit.signed_votes(), pursuit.refusal.record)
-        return (StoreOwn(stored), *self._settle(pursuit, "refused"))
+        tracked.refusal = self._sign(tracked, body, body.t)
+        self._holdings.hold(tracked.refusal)
+        tracked.causes, tracked.needs = result.causes, ()
+        stored = (*tracked.signed_votes(), tracked.refusal.record)
+        return (StoreOwn(stored), *self._settle(tracked, "refused"))
 
-    def _sign(self, pursuit: Pursuit, body: B, at: int) -> VerifiedRecord[B]:
+    def _sign(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent. It is not held yet."""
-        intent, directory = pursuit.intent, self._holdings.directory
+        intent, directory = tracked.intent, self._holdings.directory
         return self._author.write_verified(
             directory, body, at, subject=(intent.id,), realm=intent.header.realm
         )
 
-    def _defer(self, now: float, pursuit: Pursuit, result: Undecided, quorum: int) -> tuple[Effect, ...]:
+    def _defer(
+        self, now: float, tracked: TrackedIntent, result: Undecided, quorum: int
+    ) -> tuple[Effect, ...]:
         """Let an undecided intent wait: `held` if fewer members than a quorum voted, otherwise `deferred`."""
-        pursuit.causes, pursuit.needs = result.causes, result.needs
-        if pursuit.asks >= ASKS_PER_INTENT_MAX:
+        tracked.causes, tracked.needs = result.causes, result.needs
+        if tracked.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
-            return self._expire(pursuit)
+            return self._expire(tracked)
         standing: Standing = "held" if len(result.votes) < quorum else "deferred"
-        lacks_votes = len(pursuit.votes) < len(self._holdings.epoch.members)
+        lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
-        timers = [WakeAt(float(pursuit.intent.header.at + ASK_AGE_S_MAX + 1))]
-        if lacks_votes or self._own_vote_refuses(pursuit):
+        timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]
+        if lacks_votes or self._own_vote_refuses(tracked):
             # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
             # itself. If all members answered, only news can change the result.
             may_vote_soon = (
-                not _BRIEF_DECLINES.isdisjoint(pursuit.declined.values()) or pursuit.lacks_lineage()
+                not _BRIEF_DECLINES.isdisjoint(tracked.declined.values()) or tracked.lacks_lineage()
             )
-            if may_vote_soon and pursuit.hurries < HURRIES_MAX:
+            if may_vote_soon and tracked.hurries < HURRIES_MAX:
                 # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
                 # votes on an ask that is sent a few seconds later.
-                pursuit.hurries += 1
-                pursuit.ask_next = now + START_MARGIN_S + 1
+                tracked.hurries += 1
+                tracked.ask_next = now + START_MARGIN_S + 1
             else:
-                pursuit.ask_next = now + pursuit.backoff
-                pursuit.backoff = min(pursuit.backoff * 2, ASK_BACKOFF_S_MAX)
-            timers.append(WakeAt(pursuit.ask_next))
-        settled = (*self._settle(pursuit, standing), *timers)
+                tracked.ask_next = now + tracked.backoff
+                tracked.backoff = min(tracked.backoff * 2, ASK_BACKOFF_S_MAX)
+            timers.append(WakeAt(tracked.ask_next))
+        settled = (*self._settle(tracked, standing), *timers)
         # News is reported only once. So the news that arrived during the wait is used now.
-        if pursuit.meanwhile:
-            pursuit.meanwhile = pursuit.meanwhile - pursuit.declined.keys()
+        if tracked.meanwhile:
+            tracked.meanwhile = tracked.meanwhile - tracked.declined.keys()
         return (*settled, *self._hear_next_batch(now))
 
-    def _own_vote_refuses(self, pursuit: Pursuit) -> bool:
+    def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
         """Whether the own organization's vote refuses a part of an intent that is undecided."""
-        own_vote = pursuit.votes.get(self._author.member)
+        own_vote = tracked.votes.get(self._author.member)
         return own_vote is not None and any(
             judgement.outcome.mode == Mode.REFUSE for judgement in own_vote.body.judgements
         )
 
-    def _settle(self, pursuit: Pursuit, standing: Standing) -> tuple[Effect, ...]:
-        pursuit.standing = standing
-        self._remember(pursuit)
-        if pursuit.ask is not None:
+    def _settle(self, tracked: TrackedIntent, standing: Standing) -> tuple[Effect, ...]:
+        tracked.standing = standing
+        self._remember(tracked)
+        if tracked.ask is not None:
             # Votes that arrive later are ignored.
-            self._by_ask.pop(pursuit.ask.id, None)
-        return (Settled(pursuit.intent.id, standing),)
+            self._by_ask.pop(tracked.ask.id, None)
+        return (StandingChanged(tracked.intent.id, standing),)
 
-    def _expire(self, pursuit: Pursuit) -> tuple[Effect, ...]:
+    def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """End an intent without a decision. The last votes are stored, so people can see what was missing."""
-        pursuit.ask_next = None
-        return (StoreOwn(pursuit.signed_votes()), *self._settle(pursuit, "expired"))
+        tracked.ask_next = None
+        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "expired"))
 
     def _take_news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
         """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
         reachable, news = set(members), self._holdings.take_news()
-        pursuits, epoch = self.under_way(), self._holdings.epoch.id
+        tracked_intents, epoch = self.under_way(), self._holdings.epoch.id
         self._turn += 1
-        for number, pursuit in enumerate(pursuits):
+        for number, tracked in enumerate(tracked_intents):
             # One intent in turn is looked at in any case: time changes what counts, too.
-            in_turn = number == self._turn % len(pursuits)
-            is_asking = pursuit.standing == "asking"
-            if is_asking or reachable or in_turn or news.concerns(pursuit) or pursuit.is_outdated(epoch):
-                pursuit.meanwhile = reachable | (pursuit.meanwhile or set())
+            in_turn = number == self._turn % len(tracked_intents)
+            is_asking = tracked.standing == "asking"
+            if is_asking or reachable or in_turn or news.concerns(tracked) or tracked.is_outdated(epoch):
+                tracked.meanwhile = reachable | (tracked.meanwhile or set())
         return self._hear_next_batch(now)
 
     def _hear_next_batch(self, now: float) -> tuple[Effect, ...]:
         """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
         concerned = [
-            pursuit for pursuit in self.under_way() if pursuit.is_waiting() and pursuit.meanwhile is not None
+            tracked for tracked in self.under_way() if tracked.is_waiting() and tracked.meanwhile is not None
         ]
         batch = some_of(concerned)
         effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
-        for pursuit in batch:
-            reachable, pursuit.meanwhile = pursuit.meanwhile, None
-            if not pursuit.asks:
+        for tracked in batch:
+            reachable, tracked.meanwhile = tracked.meanwhile, None
+            if not tracked.asks:
                 # Its first ask is due already, or waits for a device.
                 continue
-            effects.extend(self._hear(now, pursuit, reachable or set()))
+            effects.extend(self._hear(now, tracked, reachable or set()))
         return tuple(effects)
 
-    def _hear(self, now: float, pursuit: Pursuit, reachable: set[str]) -> tuple[Effect, ...]:
+    def _hear(self, now: float, tracked: TrackedIntent, reachable: set[str]) -> tuple[Effect, ...]:
         """Ask again if new records change the judgement, a silent member is back, or the epoch has changed."""
-        returned = self._count_returns(pursuit, reachable)
-        if returned or pursuit.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, pursuit):
-            return self._ask_soon(now, pursuit)
+        returned = self._count_returns(tracked, reachable)
+        if returned or tracked.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, tracked):
+            return self._ask_soon(now, tracked)
         return ()
 
-    def _count_returns(self, pursuit: Pursuit, reachable: set[str]) -> bool:
+    def _count_returns(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
         """Count a return for each member that did not vote and is reachable again. Returns whether any was counted.
 
         A member's return counts at most `RETURNS_MAX` times for one intent.
         """
-        silent = (set(self._holdings.epoch.members) - set(pursuit.votes)) & reachable
-        counted = {member for member in silent if pursuit.returns.get(member, 0) < RETURNS_MAX}
+        silent = (set(self._holdings.epoch.members) - set(tracked.votes)) & reachable
+        counted = {member for member in silent if tracked.returns.get(member, 0) < RETURNS_MAX}
         for member in counted:
-            pursuit.returns[member] = pursuit.returns.get(member, 0) + 1
+            tracked.returns[member] = tracked.returns.get(member, 0) + 1
         return bool(counted)
 
-    def _judgement_changes(self, now: float, pursuit: Pursuit) -> bool:
+    def _judgement_changes(self, now: float, tracked: TrackedIntent) -> bool:
         """Whether new records, favourable or adverse, change this organization's own judgement.
 
         Other members judge by the same function of the same records. Records that change nothing cause no ask, because
         the number of asks is limited. The new records are noted as considered, so they are news only once.
         """
-        relied = gather(pursuit.intent, self._holdings, int(now), pursuit.offered)
-        at_hand = self._ids_at_hand(pursuit, relied)
+        relied = gather(tracked.intent, self._holdings, int(now), tracked.offered)
+        at_hand = self._ids_at_hand(tracked, relied)
         # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
-        absent = self._holdings.get_all(pursuit.considered - at_hand, Observation)
+        absent = self._holdings.get_all(tracked.considered - at_hand, Observation)
         withdrawn = {record.id for record in absent if is_statement(record, 0)}
-        if at_hand <= pursuit.considered and not withdrawn:
+        if at_hand <= tracked.considered and not withdrawn:
             return False
-        pursuit.considered = (pursuit.considered | at_hand) - withdrawn
-        own_vote = pursuit.votes.get(self._author.member)
+        tracked.considered = (tracked.considered | at_hand) - withdrawn
+        own_vote = tracked.votes.get(self._author.member)
         governance = self._holdings.governance()
         if own_vote is None or governance is None:
             return True
-        ask = self._sign(pursuit, relied.ask(pursuit.intent.id, self._holdings.epoch, int(now)), int(now))
-        judgement = judge(build_case(governance, self._holdings, pursuit.intent, ask, relied.all()))
+        ask = self._sign(tracked, relied.ask(tracked.intent.id, self._holdings.epoch, int(now)), int(now))
+        judgement = judge(build_case(governance, self._holdings, tracked.intent, ask, relied.all()))
         if isinstance(judgement, Fault):
             return True
         return decisive(judgement.classes) != decisive(own_vote.body.judgements)
 
-    def _ids_at_hand(self, pursuit: Pursuit, gathered: Gathered) -> frozenset[bytes]:
+    def _ids_at_hand(self, tracked: TrackedIntent, gathered: RecordsForAsk) -> frozenset[bytes]:
         """The ids of the records that an ask can rely on, and of the adverse records against them.
 
         Adverse records are included, because people must not be asked to approve an intent that is refused.
-        This also updates `pursuit.awaited`.
+        This also updates `tracked.awaited`.
         """
         relied = gathered.all()
-        adverse, links = adverse_to({pursuit.intent.id, *relied}, self._holdings)
-        pursuit.awaited = gathered.awaited | links.keys()
+        adverse, links = adverse_to({tracked.intent.id, *relied}, self._holdings)
+        tracked.awaited = gathered.awaited | links.keys()
         return frozenset({*relied, *adverse})
 
-    def _ask_soon(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
+    def _ask_soon(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """Ask now, or as soon as `NEWS_GAP_S` has passed since the last ask."""
-        earliest = pursuit.asked_at + NEWS_GAP_S
+        earliest = tracked.asked_at + NEWS_GAP_S
         if now >= earliest:
-            return self._ask(now, pursuit)
-        pursuit.ask_next = earliest if pursuit.ask_next is None else min(pursuit.ask_next, earliest)
-        self._remember(pursuit)
-        return (WakeAt(pursuit.ask_next),)
+            return self._ask(now, tracked)
+        tracked.ask_next = earliest if tracked.ask_next is None else min(tracked.ask_next, earliest)
+        self._remember(tracked)
+        return (WakeAt(tracked.ask_next),)
 
     def _ask_again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
-        pursuit = self.pursuit(intent)
-        if pursuit is None or pursuit.standing in ("asking", *ENDED):
+        tracked = self.tracked(intent)
+        if tracked is None or tracked.standing in ("asking", *ENDED):
             return ()
         # A permit that has lapsed must not be the answer meanwhile.
-        return self._ask(now, pursuit) if pursuit.standing == "permitted" else self._ask_soon(now, pursuit)
+        return self._ask(now, tracked) if tracked.standing == "permitted" else self._ask_soon(now, tracked)
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
         """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
-        pursuit = self._under_way.get(intent)
-        if pursuit is None or pursuit.standing not in UNDECIDED:
+        tracked = self._under_way.get(intent)
+        if tracked is None or tracked.standing not in UNDECIDED:
             return ()
-        pursuit.ask_next = None
-        pursuit.needs = ()
-        return (StoreOwn(pursuit.signed_votes()), *self._settle(pursuit, "withdrawn"))
+        tracked.ask_next = None
+        tracked.needs = ()
+        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "withdrawn"))
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
         """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
         effects = list(self._hear_next_batch(now))
-        due: list[Pursuit] = []
-        for pursuit in self.under_way():
-            if pursuit.standing == "asking" and now >= pursuit.waits_until:
-                effects.extend(self._conclude(now, pursuit, waited=True))
-            elif pursuit.is_waiting() and pursuit.is_old(now):
-                effects.extend(self._expire(pursuit))
-            elif pursuit.ask_next is not None and now >= pursuit.ask_next and pursuit.standing != "asking":
-                due.append(pursuit)
+        due: list[TrackedIntent] = []
+        for tracked in self.under_way():
+            if tracked.standing == "asking" and now >= tracked.waits_until:
+                effects.extend(self._conclude(now, tracked, waited=True))
+            elif tracked.is_waiting() and tracked.is_old(now):
+                effects.extend(self._expire(tracked))
+            elif tracked.ask_next is not None and now >= tracked.ask_next and tracked.standing != "asking":
+                due.append(tracked)
         batch = some_of(due)
-        for pursuit in batch:
-            effects.extend(self._ask(now, pursuit))
+        for tracked in batch:
+            effects.extend(self._ask(now, tracked))
         return (*effects, WakeAt(now)) if len(batch) < len(due) else tuple(effects)

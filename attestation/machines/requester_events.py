@@ -17,7 +17,7 @@ class IntentFiled:
     Attributes:
         after: the last t of an ask in an earlier process. New asks have a later t.
         asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
-        together: as in `Pursuit`.
+        together: as in `TrackedIntent`.
         attests: whether a device is about to give evidence. The first ask waits for it, for a limited time.
         collects: whether vouchers are about to be collected. The first ask waits for them in the same way.
     """
@@ -32,7 +32,7 @@ class IntentFiled:
 
 
 @dataclass(frozen=True, slots=True)
-class Attested:
+class EvidenceArrived:
     """New evidence replaces that of an intent. With `asks`, the members are asked again in any case."""
 
     intent: bytes
@@ -47,7 +47,7 @@ class VoteArrived:
 
 
 @dataclass(frozen=True, slots=True)
-class Declined:
+class VoterAbstained:
     """A voter abstains. `missing` are records that it wants with the ask."""
 
     member: str
@@ -71,14 +71,14 @@ class AskAgain:
 
 
 @dataclass(frozen=True, slots=True)
-class Withdrawn:
+class IntentWithdrawn:
     """An undecided intent is withdrawn. The sender of this event also informs the other members, by a revocation."""
 
     intent: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Narrowed:
+class PermitNarrowed:
     """Another coalition permits less of the same work. The votes of a permit support every narrower claim."""
 
     intent: bytes
@@ -92,13 +92,13 @@ class TimePassed:
 
 Event: TypeAlias = (
     IntentFiled
-    | Attested
+    | EvidenceArrived
     | VoteArrived
-    | Declined
+    | VoterAbstained
     | NewsArrived
     | AskAgain
-    | Withdrawn
-    | Narrowed
+    | IntentWithdrawn
+    | PermitNarrowed
     | TimePassed
 )
 
@@ -120,7 +120,7 @@ class SendAsk:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class StandingChanged:
     """An intent's standing changed."""
 
     intent: bytes
@@ -134,4 +134,4 @@ class WakeAt:
     at: float
 
 
-Effect: TypeAlias = StoreOwn | SendAsk | Settled | WakeAt
+Effect: TypeAlias = StoreOwn | SendAsk | StandingChanged | WakeAt

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from comity.attestation.authority.credentials import Chain
-from comity.attestation.judgement.case import CompiledPolicy, Governance, Grants
+from comity.attestation.judgement.case import AssumedNeeds, CompiledPolicy, Governance
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.inherited_classes import labels_of
 from comity.attestation.judgement.lineage import owner_policies
@@ -90,7 +90,7 @@ def _columns_outside(outcomes: Iterable[Outcome], made: VerifiedRecord[Actuation
 
 
 @dataclass(frozen=True, slots=True)
-class Stricter:
+class StricterRules:
     """The ways in which today's rules are stricter with a version than the rules of its permit."""
 
     refuses: bool = False
@@ -104,12 +104,12 @@ def stricter_since(
     made: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
-) -> Stricter:
+) -> StricterRules:
     """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`."""
     epoch = holdings.epochs[permit.body.epoch]
     is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}
     if is_same and not owners_with_new_rules(holdings, intent, permit):
-        return Stricter()
+        return StricterRules()
     earlier = governance if is_same else holdings.governance_at(epoch)
     now = _outcomes(holdings, governance, made, intent, _owners_rules(holdings, intent))
     then = _outcomes(holdings, earlier, made, intent, _rules_relied_on(holdings, permit)) if earlier else []
@@ -117,7 +117,7 @@ def stricter_since(
     columns |= _no_longer_listed(governance, earlier, made, intent)
     met = [obligation for outcome in then for obligation in _by_column(outcome, made)]
     wanted = (obligation for outcome in now for obligation in _by_column(outcome, made))
-    return Stricter(
+    return StricterRules(
         _refuses(now) and not _refuses(then),
         tuple(name for name in made.body.content.columns if name in columns),
         union(tuple(one for one in wanted if not any(_meets(other, one) for other in met))),
@@ -252,7 +252,9 @@ def _request(
     classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
     code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
     if governance.edition >= Edition.FOURTH:
-        code = Grants(reviews=frozenset((name, "") for name in classes)).reviewed(made.member, state.owners)
+        code = AssumedNeeds(reviews=frozenset((name, "") for name in classes)).reviewed(
+            made.member, state.owners
+        )
     rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
     classed = {column.name: column.column_class for column in rule.columns} if rule is not None else {}
     return PolicyRequest(

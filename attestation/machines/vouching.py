@@ -16,7 +16,7 @@ from comity.attestation.authority.findings import Finding, defer, refuse, versio
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import inherited, packed
 from comity.attestation.judgement.lineage import Certificates, Input, read_input, was_member
-from comity.attestation.judgement.recognition import Accepted, Key, classes_behind, covers, key_of
+from comity.attestation.judgement.recognition import AcceptedVoucher, Key, classes_behind, covers, key_of
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import is_wrong
@@ -32,7 +32,7 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import pattern_within
 from comity.protocol.writing.verified import VerifiedRecord
 
-_Behind = tuple[str, Accepted | Finding | None]
+_CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
 
 
@@ -46,7 +46,7 @@ def stated(holdings: Holdings, governance: Governance, made: Input) -> Governanc
     return msgspec.structs.replace(made.state, authority_classes=(), column_classes=columns, vouched=False)
 
 
-class Examiner:
+class VoucherChecker:
     """Checks versions for one carrier, at one time, by the records of one member.
 
     Attributes:
@@ -59,8 +59,8 @@ class Examiner:
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._agrees: dict[tuple[str, Destination], bool] = {}
-        self._below: dict[frozenset[object], list[_Behind]] = {}
-        self._standing: dict[str, dict[Key, Accepted]] = {}
+        self._below: dict[frozenset[object], list[_CrossingVoucher]] = {}
+        self._standing: dict[str, dict[Key, AcceptedVoucher]] = {}
 
     def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
         """Why this member does not vouch for a crossing, or None."""
@@ -102,27 +102,29 @@ class Examiner:
     def _has_agreed(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
         if stands_for(owner) and not was_member(self._governance.epochs.values(), owner):
             behind = [voucher for name, voucher in self._vouchers_behind(versions) if name == owner]
-            return bool(behind) and all(isinstance(each, Accepted) and _allows(each, to) for each in behind)
+            return bool(behind) and all(
+                isinstance(each, AcceptedVoucher) and _allows(each, to) for each in behind
+            )
         if (owner, to) not in self._agrees:
             self._agrees[owner, to] = lets_cross(self._holdings, owner, to.to, to.asset, to.purpose, self._t)
         return self._agrees[owner, to]
 
-    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_Behind]:
+    def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
         """The stand-ins that own some versions, each with the vouchers of its crossings."""
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
         made = ((each, self._holdings.get(each, Actuation)) for each in versions)
         steps = frozenset((it.body.intent, it.body.asset, _has_stand_in(it)) if it else i for i, it in made)
         if steps not in self._below:
-            found: dict[object, _Behind] = {}
+            found: dict[object, _CrossingVoucher] = {}
             for owner, asset, key in self._crossed_behind(versions):
                 it = self._voucher(key, asset) if key else None
-                found[owner, it.record.id if isinstance(it, Accepted) else it is None] = owner, it
+                found[owner, it.record.id if isinstance(it, AcceptedVoucher) else it is None] = owner, it
             self._below[steps] = list(found.values())
-        held = (it.record for _, it in self._below[steps] if isinstance(it, Accepted))
+        held = (it.record for _, it in self._below[steps] if isinstance(it, AcceptedVoucher))
         self.vouchers |= {each.id: each.record for each in held}
         return self._below[steps]
 
-    def _voucher(self, key: Key, asset: str) -> Accepted | Finding:
+    def _voucher(self, key: Key, asset: str) -> AcceptedVoucher | Finding:
         """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
         carrier, coalition, _ = key
         if carrier not in self._standing:
@@ -164,7 +166,7 @@ def _has_stand_in(made: VerifiedRecord[Actuation]) -> bool:
     return made.header.governance is not None and any(map(stands_for, made.header.governance.owners))
 
 
-def _allows(voucher: Accepted, wanted: Destination) -> bool:
+def _allows(voucher: AcceptedVoucher, wanted: Destination) -> bool:
     return any(
         each.to == wanted.to
         and pattern_within(wanted.asset, each.asset)
@@ -192,7 +194,7 @@ def decline_of(
         return DeclineFrame(
             "not_vouched", "the statement is not about these crossings, or its carrier is no member"
         )
-    examiner = Examiner(holdings, governance, statement.carrier, now)
+    examiner = VoucherChecker(holdings, governance, statement.carrier, now)
     objections = [found.cause.code for each in crossings if (found := examiner.objection(each, statement.to))]
     objections += (
         "owner_not_agreed"

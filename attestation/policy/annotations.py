@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from comity.attestation.policy.cedar_errors import Located, nearest
+from comity.attestation.policy.cedar_errors import LocatedProblem, nearest
 from comity.attestation.policy.guard import RuleStatement
 from comity.protocol.bodies.outcome import Mode, Need, Obligation, Parameter
 from comity.protocol.errors import DecodeError
@@ -58,7 +58,7 @@ class Annotations:
     statement: RuleStatement
     given: Mapping[str, str]
     actions: tuple[str, ...]
-    problems: list[Located] = field(default_factory=list[Located])
+    problems: list[LocatedProblem] = field(default_factory=list[LocatedProblem])
 
     def id(self, taken: set[str]) -> str:
         """The rule's id, which no other rule may have. It is added to `taken`."""

@@ -53,7 +53,7 @@ ATTRIBUTES: Final[dict[str, tuple[str, ...]]] = {
 """The attributes of the schema, for hints only. Rules are checked against the schema itself."""
 ENTITY_TYPES: Final = ("Action", "Asset", "AuthorityClass", "Column", "DataClass", "Subject")
 
-Located: TypeAlias = tuple[Token, str, str, str]
+LocatedProblem: TypeAlias = tuple[Token, str, str, str]
 """A problem: its token, code, message and hint."""
 
 
@@ -108,7 +108,7 @@ _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = 
 )
 
 
-def syntax_problem(statement: RuleStatement, message: str) -> Located:
+def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
     """The reason why a rule could not be parsed. Cedar's messages have no place, so this function finds it."""
     for pattern, code, sentence, names in _SYNTAX:
         found = pattern.search(message)
@@ -158,7 +158,7 @@ _ENTITY_TYPE = re.compile(r"unrecognized entity type `([^`]+)`")
 _APPLIES = "unable to find an applicable action"
 
 
-def type_problems(statement: RuleStatement, messages: list[str]) -> Iterator[Located]:
+def type_problems(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
     """The problems that the type check found, each once."""
     seen: set[tuple[int, str]] = set()
     for message in sorted(messages, key=lambda message: _APPLIES in message):
@@ -171,7 +171,7 @@ def type_problems(statement: RuleStatement, messages: list[str]) -> Iterator[Loc
             yield problem
 
 
-def _type_problem(statement: RuleStatement, message: str) -> Located:
+def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
     if (found := _ATTRIBUTE.search(message)) is not None:
         owner = found[2] or found[3]
         sentence = f"{owner} has no attribute `{found[1]}`"

@@ -17,7 +17,7 @@ from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS,
 from comity.protocol.writing.spelling import column_as_written, column_spelled
 
 
-class Classed(Protocol):
+class ColumnWithClasses(Protocol):
     """A column with its class in the bundle, and the classes that have followed it, each with its origin."""
 
     @property
@@ -29,7 +29,7 @@ class Classed(Protocol):
 
 
 def with_columns(
-    obligation: Obligation, declared: Sequence[Classed], undeclared: Sequence[Classed]
+    obligation: Obligation, declared: Sequence[ColumnWithClasses], undeclared: Sequence[ColumnWithClasses]
 ) -> list[Obligation]:
     """The obligations for the declared columns of a class. If the columns are not known, it keeps its class.
 
@@ -37,7 +37,7 @@ def with_columns(
     """
     wanted = obligation.parameters.get("class")
 
-    def has_class(column: Classed) -> bool:
+    def has_class(column: ColumnWithClasses) -> bool:
         return wanted in (column.column_class, *(name for name, _ in column.followed))
 
     if (

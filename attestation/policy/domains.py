@@ -18,17 +18,17 @@ CLOSED_UPWARDS: Final[frozenset[Kind]] = frozenset({"authority class", "data cla
 
 
 @dataclass(frozen=True, slots=True)
-class Truth:
+class BoolDomain:
     """One of two values, or both."""
 
     may: frozenset[bool] = frozenset({False, True})
 
-    def to(self, value: bool) -> Truth | None:  # noqa: FBT001  # it is the value
-        return Truth(frozenset({value})) if value in self.may else None
+    def to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # it is the value
+        return BoolDomain(frozenset({value})) if value in self.may else None
 
 
 @dataclass(frozen=True, slots=True)
-class Whole:
+class IntegerDomain:
     """Integers, as intervals that do not touch, in order."""
 
     intervals: tuple[tuple[int, int], ...]
@@ -41,23 +41,23 @@ class Whole:
     def most(self) -> int:
         return self.intervals[-1][1]
 
-    def within(self, least: int | None = None, most: int | None = None) -> Whole | None:
+    def within(self, least: int | None = None, most: int | None = None) -> IntegerDomain | None:
         left = tuple(
             (low, high)
             for one, other in self.intervals
             if (low := one if least is None else max(one, least))
             <= (high := other if most is None else min(other, most))
         )
-        return Whole(left) if left else None
+        return IntegerDomain(left) if left else None
 
-    def without(self, value: int) -> Whole | None:
+    def without(self, value: int) -> IntegerDomain | None:
         below, above = self.within(most=value - 1), self.within(least=value + 1)
         left = (*(below.intervals if below else ()), *(above.intervals if above else ()))
-        return Whole(left) if left else None
+        return IntegerDomain(left) if left else None
 
 
 @dataclass(frozen=True, slots=True)
-class Text:
+class TextDomain:
     """One text.
 
     Attributes:
@@ -75,24 +75,24 @@ class Text:
     like: tuple[Glob, ...] = ()
     outside: tuple[str, ...] = ()
 
-    def among(self, names: Iterable[str]) -> Text | None:
+    def among(self, names: Iterable[str]) -> TextDomain | None:
         wanted = frozenset(name for name in names if fits(self.kind, name))
         return replace(self, only=wanted if self.only is None else self.only & wanted).checked()
 
-    def besides(self, names: Iterable[str]) -> Text | None:
+    def besides(self, names: Iterable[str]) -> TextDomain | None:
         return replace(self, never=self.never.union(names)).checked()
 
-    def matching(self, pattern: Glob) -> Text | None:
+    def matching(self, pattern: Glob) -> TextDomain | None:
         return (
             replace(self, like=(*self.like, pattern)).checked() if can_be_like(self.kind, pattern) else None
         )
 
-    def not_matching(self, pattern: Glob) -> Text | None:
+    def not_matching(self, pattern: Glob) -> TextDomain | None:
         if self.only is None:
             return self
         return self.besides(name for name in self.only if meets(pattern, _exactly(name)))
 
-    def checked(self) -> Text | None:
+    def checked(self) -> TextDomain | None:
         """This domain without impossible texts, or None if no text is left."""
         if self.only is None:
             shapes = self.shapes or (glob("*"),)
@@ -115,7 +115,7 @@ def _exactly(name: str) -> Glob:
 
 
 @dataclass(frozen=True, slots=True)
-class Many:
+class SetDomain:
     """A set of texts.
 
     Attributes:
@@ -143,19 +143,19 @@ class Many:
             and (self.within is None or wanted <= self.within)
         )
 
-    def having(self, names: Iterable[str]) -> Many | None:
+    def having(self, names: Iterable[str]) -> SetDomain | None:
         wanted = frozenset(names)
         if not all(self.can_have(name) for name in wanted):
             return None
         return replace(self, has=self.has | self._closed(wanted))
 
-    def having_some(self, names: Iterable[str]) -> Many | None:
+    def having_some(self, names: Iterable[str]) -> SetDomain | None:
         possible = [name for name in set(names) if self.can_have(name)]
         if not possible:
             return None
         return self.having(possible) if len(possible) == 1 else self.being_empty(False)
 
-    def lacking(self, names: Iterable[str]) -> Many | None:
+    def lacking(self, names: Iterable[str]) -> SetDomain | None:
         unwanted = self.lacks.union(names)
         # `has` also holds the classes that its classes lie within, so a lacking class is found in it.
         if unwanted & self.has or (
@@ -164,14 +164,14 @@ class Many:
             return None
         return replace(self, lacks=unwanted)
 
-    def among(self, names: Iterable[str]) -> Many | None:
+    def among(self, names: Iterable[str]) -> SetDomain | None:
         allowed = frozenset(names)
         left = allowed if self.within is None else allowed & self.within
         if not self.has <= left or (self.empty is False and not left - self.lacks):
             return None
         return replace(self, within=left)
 
-    def being_empty(self, empty: bool) -> Many | None:  # noqa: FBT001  # it is what is said of it
+    def being_empty(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # it is what is said of it
         if self.empty is not None and self.empty is not empty:
             return None
         if empty and self.has:
@@ -181,4 +181,4 @@ class Many:
         return replace(self, empty=empty)
 
 
-Domain: TypeAlias = Truth | Whole | Text | Many
+Domain: TypeAlias = BoolDomain | IntegerDomain | TextDomain | SetDomain

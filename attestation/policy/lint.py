@@ -14,12 +14,12 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.domains import Text, Truth
+from comity.attestation.policy.domains import BoolDomain, TextDomain
 from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.guard import PROBLEMS_MAX, LintProblem, Positions, Token
 from comity.attestation.policy.masking_lint import value_doubts
 from comity.attestation.policy.obligation_lint import OBLIGATIONS, is_min_count, obligation_doubts
-from comity.attestation.policy.rules import ACTIONS, Action, Written, examine
+from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, examine
 from comity.attestation.policy.satisfiability import (
     Premises,
     certain_from,
@@ -28,7 +28,7 @@ from comity.attestation.policy.satisfiability import (
     possible,
     possible_from,
 )
-from comity.attestation.policy.text_positions import Expression, Places, attribute, parts
+from comity.attestation.policy.text_positions import Expression, ExpressionTokens, attribute, parts
 from comity.attestation.policy.vocabulary import (
     CHOICES,
     ENTITIES,
@@ -60,7 +60,7 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
     """
     examined = examine(text)
     problems = list(examined.problems)
-    known = _Known(names or PolicyNames())
+    known = _Assumptions(names or PolicyNames())
     for written in examined.written:
         problems.extend(_Doubts(written, examined.positions, known).found())
     if not examined.problems:
@@ -78,12 +78,12 @@ def names_in_rules(text: str, kind: Kind) -> frozenset[str]:
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined, known = examine(text), _Known(PolicyNames())
+    examined, known = examine(text), _Assumptions(PolicyNames())
     words = (word for each in examined.written for word in _Doubts(each, examined.positions, known).words())
     return frozenset(word.text for word in words if kind in word.kinds)
 
 
-class _Known:
+class _Assumptions:
     """The assumptions about requests: by the language alone, and by the published names, too."""
 
     def __init__(self, names: PolicyNames) -> None:
@@ -95,7 +95,7 @@ class _Known:
 # All rules together
 
 
-def _unpermitted(written: Iterable[Written]) -> Iterator[LintProblem]:
+def _unpermitted(written: Iterable[ParsedRule]) -> Iterator[LintProblem]:
     permitted = {action for each in written if each.rule.effect == "permit" for action in each.rule.actions}
     for action in ACTIONS:
         if action not in permitted:
@@ -109,7 +109,7 @@ def _unpermitted(written: Iterable[Written]) -> Iterator[LintProblem]:
 
 
 def _columns_optional(
-    written: Iterable[Written], positions: Positions, known: _Known
+    written: Iterable[ParsedRule], positions: Positions, known: _Assumptions
 ) -> Iterator[LintProblem]:
     """Warn of the first rule on columns that an output escapes by declaring no columns.
 
@@ -143,11 +143,15 @@ def _columns_optional(
             return
 
 
-def _listed_classes(asset: AssetRule) -> Text:
-    return Text("column class", only=frozenset({"", *(column.column_class for column in asset.classed())}))
+def _listed_classes(asset: AssetRule) -> TextDomain:
+    return TextDomain(
+        "column class", only=frozenset({"", *(column.column_class for column in asset.classed())})
+    )
 
 
-def _nothing_left(written: Iterable[Written], positions: Positions, known: _Known) -> Iterator[LintProblem]:
+def _nothing_left(
+    written: Iterable[ParsedRule], positions: Positions, known: _Assumptions
+) -> Iterator[LintProblem]:
     """Warn of rules that together withhold every column of an asset, at the last of them.
 
     A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
@@ -165,8 +169,8 @@ def _nothing_left(written: Iterable[Written], positions: Positions, known: _Know
         for column_class, is_named in sorted({(c.column_class, c.name in named) for c in asset.columns}):
             column = {
                 **state,
-                "column_class": Text("column class", only=frozenset({column_class})),
-                "named": Truth(frozenset({False, is_named})),
+                "column_class": TextDomain("column class", only=frozenset({column_class})),
+                "named": BoolDomain(frozenset({False, is_named})),
             }
             found = (i for i, rule in enumerate(rules) if certain_from(column, premises, rule.policy))
             withholding.add(next(found, -1))
@@ -177,7 +181,7 @@ def _nothing_left(written: Iterable[Written], positions: Positions, known: _Know
             yield replace(positions.problem(token.offset, "nothing_left", what, hint), severity="warning")
 
 
-def _is_on_columns(written: Written, rules: Iterable[Written]) -> bool:
+def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
     """Whether a rule takes columns away, or gives only some of them."""
     if written.rule.effect == "forbid":
         return True
@@ -208,12 +212,12 @@ class _Word:
 class _Doubts:
     """Finds the doubtful parts of one valid rule."""
 
-    def __init__(self, written: Written, positions: Positions, known: _Known) -> None:
+    def __init__(self, written: ParsedRule, positions: Positions, known: _Assumptions) -> None:
         self._written = written
         self._positions = positions
         self._known = known
         self._names = known.names
-        self._places = Places(written)
+        self._places = ExpressionTokens(written)
         self._problems: list[LintProblem] = []
 
     def found(self) -> list[LintProblem]:

@@ -12,8 +12,8 @@ from typing import Final
 
 from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.guard import LintProblem, Positions
-from comity.attestation.policy.obligation_lint import Obliged, obliged, words_of
-from comity.attestation.policy.rules import Written
+from comity.attestation.policy.obligation_lint import RuleObligation, obliged, words_of
+from comity.attestation.policy.rules import ParsedRule
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Obligation
@@ -44,7 +44,7 @@ _ERRORS: Final = ("obligation_malformed", "pseudonym_guessable")
 
 
 def value_doubts(
-    written: Sequence[Written], positions: Positions, names: PolicyNames
+    written: Sequence[ParsedRule], positions: Positions, names: PolicyNames
 ) -> Iterator[LintProblem]:
     """The problems of the obligations about values. Each rule gets one problem of a kind."""
     # A rule that applies to no entry is looked at, too.
@@ -59,7 +59,7 @@ def value_doubts(
                 yield problem if code in _ERRORS else replace(problem, severity="warning")
 
 
-def _doubts_of(duty: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
+def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[_Doubt]:
     code, parameters = duty.obligation.code, duty.obligation.parameters
     try:
         _, amount = manner_of(code, parameters)

@@ -17,7 +17,7 @@ from typing import Final
 from unicodedata import combining, normalize
 
 from comity.attestation.policy.guard import LintProblem, Positions
-from comity.attestation.policy.rules import Written, examine
+from comity.attestation.policy.rules import ParsedRule, examine
 from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
@@ -175,7 +175,7 @@ def person_doubt(
 
 
 @dataclass(frozen=True, slots=True)
-class Obliged:
+class RuleObligation:
     """An obligation that a rule puts on the assets of one entry of the classification.
 
     Attributes:
@@ -183,28 +183,28 @@ class Obliged:
         obligation: with the column that groups the rows, if rule or entry name it.
     """
 
-    written: Written
+    written: ParsedRule
     obligation: Obligation
     entry: tuple[int, AssetRule] | None = None
 
 
-def obligations_of(text: str, names: PolicyNames) -> tuple[Obliged, ...]:
+def obligations_of(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
     """The obligations of a policy's rules, by the entries that they can apply to. Empty if the rules have errors."""
     examined = examine(text)
     return () if examined.problems else tuple(obliged(examined.written, names))
 
 
-def obliged(written: Iterable[Written], names: PolicyNames) -> Iterator[Obliged]:
+def obliged(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
     """The obligations of valid rules, by the entries that they can apply to."""
     premises = Premises("materialize", names=names)
     for rule in written:
         for obligation in rule.rule.effects.obliges:
             if names.assets is None:
-                yield Obliged(rule, obligation)
+                yield RuleObligation(rule, obligation)
                 continue
             for position, (entry, state) in enumerate(zip(names.assets, premises.states[1:], strict=True)):
                 if possible_from(state, premises, rule.policy):
-                    yield Obliged(rule, _grouped(obligation, entry.rows_by), (position, entry))
+                    yield RuleObligation(rule, _grouped(obligation, entry.rows_by), (position, entry))
 
 
 def _grouped(obligation: Obligation, rows_by: str) -> Obligation:
@@ -214,7 +214,7 @@ def _grouped(obligation: Obligation, rows_by: str) -> Obligation:
 
 
 def obligation_doubts(
-    written: Iterable[Written], positions: Positions, names: PolicyNames
+    written: Iterable[ParsedRule], positions: Positions, names: PolicyNames
 ) -> Iterator[LintProblem]:
     """Warn of obligations that refuse everything, that no step can meet, or that count rows in a table of counts.
 
@@ -234,7 +234,9 @@ def obligation_doubts(
                 yield replace(problem, severity="warning")
 
 
-def _doubts_of(duty: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[tuple[str, str, str]]:
+def _doubts_of(
+    duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]
+) -> Iterator[tuple[str, str, str]]:
     """Code, message and hint of each doubt about one obligation on the assets of one entry."""
     if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return

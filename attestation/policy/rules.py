@@ -117,7 +117,7 @@ class CompiledRules:
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class ParsedRule:
     """A valid rule with its place in the text, and in Cedar's JSON policy format.
 
     Attributes:
@@ -131,10 +131,10 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Examined:
+class ParsedRules:
     """The valid rules of a text, and all problems of the text."""
 
-    written: tuple[Written, ...]
+    written: tuple[ParsedRule, ...]
     problems: tuple[LintProblem, ...]
     positions: Positions = field(repr=False)
 
@@ -228,7 +228,7 @@ def _schema() -> cedarpy.Schema:
     return engine_call(lambda: cedarpy.Schema.from_str(schema_text()))
 
 
-def examine(text: str) -> Examined:
+def examine(text: str) -> ParsedRules:
     """Read a text and find its problems, in the order of the text.
 
     Raises:
@@ -236,16 +236,16 @@ def examine(text: str) -> Examined:
     """
     read = read_statements(text)
     if not read.statements:
-        return Examined((), read.problems, read.positions)
+        return ParsedRules((), read.problems, read.positions)
     written, found = on_deep_stack(lambda: _examine(read.statements, read.positions))
     problems = tuple(sorted({*read.problems, *found})[:PROBLEMS_MAX])
-    return Examined(written, problems, read.positions)
+    return ParsedRules(written, problems, read.positions)
 
 
 def _examine(
     statements: tuple[RuleStatement, ...], positions: Positions
-) -> tuple[tuple[Written, ...], list[LintProblem]]:
-    written: list[Written] = []
+) -> tuple[tuple[ParsedRule, ...], list[LintProblem]]:
+    written: list[ParsedRule] = []
     problems: list[LintProblem] = []
     ids: set[str] = set()
     for statement in statements:
@@ -274,7 +274,7 @@ class _Examination:
         self._statement = statement
         self.problems: list[tuple[Any, str, str, str]] = []
 
-    def rule(self, ids: set[str]) -> Written | None:
+    def rule(self, ids: set[str]) -> ParsedRule | None:
         """The rule, or None if it has a syntax error or slots. Its id is added to `ids`, its problems to `problems`."""
         statement = self._statement
         parsed = engine_call(lambda: parse(statement.text))
@@ -289,7 +289,7 @@ class _Examination:
         self.problems.extend(type_problems(statement, [error.error for error in checked.errors]))
         if not checked.validation_passed and not checked.errors:
             self.problems.append((statement.effect, "type_wrong", "this does not fit the vocabulary", ""))
-        reading = Reading()
+        reading = RuleReads()
         reading.of(policy)
         for code, word in reading.unsupported:
             token = statement.find(word) or statement.effect
@@ -308,7 +308,7 @@ class _Examination:
             policy=_as_permit(statement),
         )
         self.problems.extend(annotations.problems)
-        return Written(rule, statement, tuple(reading.entities), policy)
+        return ParsedRule(rule, statement, tuple(reading.entities), policy)
 
 
 def _as_permit(statement: RuleStatement) -> str:
@@ -340,7 +340,7 @@ _UNSUPPORTED: Final = {
 }
 
 
-class Reading:
+class RuleReads:
     """The facts, attributes and entities that one rule reads, and its parts that are outside of the language."""
 
     def __init__(self) -> None:

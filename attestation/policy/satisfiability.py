@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.policy.domains import Domain, Many, Text, Truth, Whole
+from comity.attestation.policy.domains import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
 from comity.attestation.policy.rules import Action
 from comity.attestation.policy.text_positions import Expression, attribute, chain
 from comity.attestation.policy.vocabulary import (
@@ -84,9 +84,9 @@ class Premises:
         column_classes = self._followed | {column.column_class for column in rule.columns}
         return {
             **self._common,
-            "column_class": Text("column class", only=column_classes),
-            "name": Text("asset", shapes=(glob(rule.pattern),), outside=earlier),
-            "resource in": Many("data class", has=classes, within=classes),
+            "column_class": TextDomain("column class", only=column_classes),
+            "name": TextDomain("asset", shapes=(glob(rule.pattern),), outside=earlier),
+            "resource in": SetDomain("data class", has=classes, within=classes),
         }
 
     @cached_property
@@ -97,28 +97,30 @@ class Premises:
 
     @cached_property
     def _common(self) -> dict[str, Domain]:
-        state: dict[str, Domain] = {name: Whole((bounds,)) for name, bounds in INTEGERS.items()}
-        state.update({name: Truth() for name in _TRUTHS})
-        state.update({name: Text(kind, shapes=shapes(kind)) for name, kind in TEXTS.items()})
-        state.update({name: Many(kind) for name, kind in SETS.items()})
-        state["subject"] = Text("subject", shapes=shapes("subject"))
-        state["kind"] = Text("kind", only=frozenset({"person", "agent", "automation"}))
-        state["member"] = Text("organization", only=self.names.members)
-        state["principal in"] = Many("authority class", within=self.names.known("authority class"))
-        state["approvals"] = Many("authority class", within=self.names.known("authority class"))
-        state["resource in"] = Many("data class")
+        state: dict[str, Domain] = {name: IntegerDomain((bounds,)) for name, bounds in INTEGERS.items()}
+        state.update({name: BoolDomain() for name in _TRUTHS})
+        state.update({name: TextDomain(kind, shapes=shapes(kind)) for name, kind in TEXTS.items()})
+        state.update({name: SetDomain(kind) for name, kind in SETS.items()})
+        state["subject"] = TextDomain("subject", shapes=shapes("subject"))
+        state["kind"] = TextDomain("kind", only=frozenset({"person", "agent", "automation"}))
+        state["member"] = TextDomain("organization", only=self.names.members)
+        state["principal in"] = SetDomain("authority class", within=self.names.known("authority class"))
+        state["approvals"] = SetDomain("authority class", within=self.names.known("authority class"))
+        state["resource in"] = SetDomain("data class")
         if self.action == "include":
             # `include` is evaluated once for each group of columns, so there is at least one column.
-            state["columns"] = Whole(((1, COLUMNS_MAX),))
+            state["columns"] = IntegerDomain(((1, COLUMNS_MAX),))
         return state
 
     def _unclassed(self, rules: tuple[AssetRule, ...]) -> State:
         """The state for assets that no rule of the classification matches. Their classes are those of their inputs."""
         return {
             **self._common,
-            "column_class": Text("column class", only=self._followed),
-            "name": Text("asset", shapes=shapes("asset"), outside=tuple(rule.pattern for rule in rules)),
-            "resource in": Many("data class", within=self.names.known("data class")),
+            "column_class": TextDomain("column class", only=self._followed),
+            "name": TextDomain(
+                "asset", shapes=shapes("asset"), outside=tuple(rule.pattern for rule in rules)
+            ),
+            "resource in": SetDomain("data class", within=self.names.known("data class")),
         }
 
 
@@ -130,7 +132,7 @@ def possible(premises: Premises, policy: Mapping[str, Any]) -> bool:
 def possible_for(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
     """Whether some request to materialize one of some assets satisfies a rule."""
     premises = Premises("materialize")
-    state = {**premises.states[0], "name": Text("asset", only=frozenset(assets))}
+    state = {**premises.states[0], "name": TextDomain("asset", only=frozenset(assets))}
     return possible_from(state, premises, policy)
 
 
@@ -255,7 +257,9 @@ class _Walk:
         """
         name = attribute(expression)
         key = name if name in _TRUTHS else json.dumps(expression, sort_keys=True)
-        return _with({key: Truth(), **state}, key, lambda d: d.to(wanted) if isinstance(d, Truth) else d)
+        return _with(
+            {key: BoolDomain(), **state}, key, lambda d: d.to(wanted) if isinstance(d, BoolDomain) else d
+        )
 
     def _is(self, state: State, below: dict[str, Any], wanted: bool) -> State | None:  # noqa: FBT001
         types = {
@@ -317,7 +321,7 @@ class _Walk:
             return (below, below) if type(below) is int else None
         if operator == ".":
             domain = state.get(below["attr"])
-            return (domain.least, domain.most) if isinstance(domain, Whole) else None
+            return (domain.least, domain.most) if isinstance(domain, IntegerDomain) else None
         if operator == "neg":
             of = self._range(state, below["arg"])
             return None if of is None else (-of[1], -of[0])
@@ -343,7 +347,9 @@ class _Walk:
         if operator == "isEmpty":
             one = below["arg"]
             if attribute(one) in SETS:
-                return _with(state, _key(one), lambda d: d.being_empty(wanted) if isinstance(d, Many) else d)
+                return _with(
+                    state, _key(one), lambda d: d.being_empty(wanted) if isinstance(d, SetDomain) else d
+                )
             return self._truth(state, expression, wanted)
         left, right = below["left"], below["right"]
         if operator == "containsAny" and attribute(right) in SETS:
@@ -359,7 +365,7 @@ class _Walk:
         if operator == "contains" and attribute(right) in TEXTS:
             return _with(state, _key(right), lambda d: _among(d, known, wanted))
         if operator == "containsAll" and attribute(right) in SETS and wanted:
-            return _with(state, _key(right), lambda d: d.among(known) if isinstance(d, Many) else d)
+            return _with(state, _key(right), lambda d: d.among(known) if isinstance(d, SetDomain) else d)
         return self._truth(state, expression, wanted)
 
     def _entities(
@@ -441,26 +447,26 @@ def _with(state: State, key: str, narrow: _Narrow) -> State | None:
 
 
 def _among(domain: Domain, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
-    if not isinstance(domain, Text):
+    if not isinstance(domain, TextDomain):
         return domain
     return domain.among(names) if wanted else domain.besides(names)
 
 
 def _like(domain: Domain, pattern: Glob, wanted: bool) -> Domain | None:  # noqa: FBT001
-    if not isinstance(domain, Text):
+    if not isinstance(domain, TextDomain):
         return domain
     return domain.matching(pattern) if wanted else domain.not_matching(pattern)
 
 
 def _exactly(domain: Domain, names: Sequence[str]) -> Domain | None:
-    if not isinstance(domain, Many):
+    if not isinstance(domain, SetDomain):
         return domain
     left = domain.among(names)
     return None if left is None else left.having(names)
 
 
 def _holding(domain: Domain, operator: str, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
-    if not isinstance(domain, Many):
+    if not isinstance(domain, SetDomain):
         return domain
     if operator == "containsAny":
         return domain.having_some(names) if wanted else domain.lacking(names)
@@ -499,7 +505,7 @@ def _ranges(
 
 def _bounded(domain: Domain, operator: str, value: int, is_left: bool, wanted: bool) -> Domain | None:  # noqa: FBT001
     """The values of an integer that are left by its comparison with a number. `is_left`: the integer is on the left."""
-    if not isinstance(domain, Whole):
+    if not isinstance(domain, IntegerDomain):
         return domain
     if operator == "==":
         return domain.within(value, value) if wanted else domain.without(value)

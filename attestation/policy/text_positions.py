@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.guard import RuleStatement, Token
-from comity.attestation.policy.rules import Written
+from comity.attestation.policy.rules import ParsedRule
 
 Expression: TypeAlias = dict[str, Any]
 
@@ -40,10 +40,10 @@ def parts(expression: Expression) -> Iterator[Expression]:
         waiting.extend((each, False) for each in reversed(below))
 
 
-class Places:
+class ExpressionTokens:
     """Finds the tokens of the expressions in one rule."""
 
-    def __init__(self, written: Written) -> None:
+    def __init__(self, written: ParsedRule) -> None:
         self.effect = written.statement.effect
         scope, conditions = _halves(written.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]

@@ -25,7 +25,7 @@ from comity.node.client import InputForm, OutputForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.writing.spelling import asset_spelled
-from comity.steps.storage.declared_columns import Declared
+from comity.steps.storage.declared_columns import DeclaredColumns
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
@@ -222,7 +222,7 @@ def declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:
     return [column.name for column in schema_columns(metadata)] or None
 
 
-def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str) -> Declared:
+def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str) -> DeclaredColumns:
     """Read the column types and the partition columns that are declared for one partition of an asset.
 
     Raises:
@@ -230,7 +230,7 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
     """
     node = context.job_def.asset_layer.get(key)
     types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
-    return Declared(types, belongs_in(node, partition), subject_column(node.metadata))
+    return DeclaredColumns(types, belongs_in(node, partition), subject_column(node.metadata))
 
 
 def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | Window]:

@@ -407,7 +407,7 @@ def place_step_gates(stores: Stores) -> None:
     @_around(plan_inputs, LOADING)
     def load(load: Any, manager: Any, context: dg.InputContext) -> Any:
         gate = gate_of(context.step_context.op_def)
-        return load(manager if gate is None else _Loading(stores, gate, manager), context)
+        return load(manager if gate is None else _GatedManager(stores, gate, manager), context)
 
     @_around(execute_step, PASSING)
     def pass_on(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
@@ -503,7 +503,7 @@ def _run_instead(command: Sequence[str]) -> Sequence[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Loading:
+class _GatedManager:
     """A manager as Dagster sees it, if the step that reads has a gate."""
 
     stores: Stores

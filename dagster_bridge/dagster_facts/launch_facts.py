@@ -38,7 +38,7 @@ Slot = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
+class PlannedStep:
     """One unit of work: the step or graph that makes some assets, with what it makes and reads.
 
     `keys` are its assets by name. `inside` are the slots among its inputs that the run itself makes.
@@ -77,7 +77,7 @@ class LaunchFacts:
     """The units of a run. Each unit comes after the units that make its inputs."""
 
     graph: AssetGraph
-    units: tuple[Unit, ...]
+    units: tuple[PlannedStep, ...]
     partitions: tuple[str, ...]
     origins: frozenset[str]
     """Every asset that the outputs of the run come from, however far up."""
@@ -87,16 +87,16 @@ class LaunchFacts:
         return frozenset(name for unit in self.units for name in unit.keys)
 
     @property
-    def _known(self) -> Iterable[Unit]:
+    def _known(self) -> Iterable[PlannedStep]:
         return (unit for unit in self.units if not unit.awaits_answers)
 
     @property
-    def now(self) -> tuple[Unit, ...]:
+    def now(self) -> tuple[PlannedStep, ...]:
         """The units whose inputs all exist, up to `LAUNCHED_STEPS_MAX`. The other units ask when they begin."""
         return tuple(unit for unit in self._known if not unit.inside)[:LAUNCHED_STEPS_MAX]
 
     @property
-    def later(self) -> tuple[Unit, ...]:
+    def later(self) -> tuple[PlannedStep, ...]:
         """The units that read assets which the run itself makes, up to `LAUNCHED_LATER_MAX`."""
         return tuple(unit for unit in self._known if unit.inside)[:LAUNCHED_LATER_MAX]
 
@@ -159,13 +159,13 @@ def _unit(
     partitions: tuple[str, ...],
     stores: Stores,
     unseen: Collection[str],
-) -> Unit:
+) -> PlannedStep:
     where = f"step {name}"
     made = tuple(sorted(keys, key=lambda key: tuple(key.path)))
     outputs = tuple(outputs_made(where, graph, made, partitions, stores, unseen))
     inputs = inputs_read(where, graph, instance, made, parents_read(graph, keys), partitions)
     together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in made)
-    return Unit(name, {name_of(graph, key): key for key in made}, outputs, inputs, together=together)
+    return PlannedStep(name, {name_of(graph, key): key for key in made}, outputs, inputs, together=together)
 
 
 def partitions_among(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.PartitionsDefinition[Any] | None:
@@ -195,10 +195,10 @@ def _partitions(
         return tuple(map(str, definition.get_partition_keys_in_range(dg.PartitionKeyRange(first, last))))
 
 
-def _in_order(units: list[Unit]) -> tuple[Unit, ...]:
+def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     """The units with what is made inside of the run, each after those that it reads from."""
-    maker: dict[Slot, Unit] = {slot: unit for unit in units for slot in unit.slots}
-    done: dict[str, Unit] = {}
+    maker: dict[Slot, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
+    done: dict[str, PlannedStep] = {}
     waiting = list(units)
     while waiting:
         ready = [unit for unit in waiting if all(each in done for each in _makers(unit, maker))]
@@ -209,12 +209,14 @@ def _in_order(units: list[Unit]) -> tuple[Unit, ...]:
     return tuple(done.values())
 
 
-def _makers(unit: Unit, maker: Mapping[Slot, Unit]) -> set[str]:
+def _makers(unit: PlannedStep, maker: Mapping[Slot, PlannedStep]) -> set[str]:
     found = {maker[slot].name for each in unit.inputs if (slot := (each.asset, each.partition)) in maker}
     return found - {unit.name}
 
 
-def _placed(unit: Unit, maker: Mapping[Slot, Unit], done: Mapping[str, Unit]) -> Unit:
+def _placed(
+    unit: PlannedStep, maker: Mapping[Slot, PlannedStep], done: Mapping[str, PlannedStep]
+) -> PlannedStep:
     inside: set[Slot] = set()
     outside: set[Slot] = set()
     for unit_input in unit.inputs:

@@ -299,11 +299,11 @@ def keep_open(manager: Any, context: StepExecutionContext, output: dg.Output[Any
 
 def replace_at_once(manager: Any) -> None:
     """Have an IO manager for databases delete old rows and insert the new ones in one transaction."""
-    if is_database(manager) and not isinstance(manager._db_client, _AtOnce):
-        manager._db_client = _AtOnce(manager._db_client)
+    if is_database(manager) and not isinstance(manager._db_client, _TransactionalClient):
+        manager._db_client = _TransactionalClient(manager._db_client)
 
 
-class _AtOnce:
+class _TransactionalClient:
     """The client of a database, with a transaction around each write.
 
     Connections of DuckDB and Snowflake commit each statement by themselves. Others have a transaction already.
@@ -435,7 +435,7 @@ class PickledValues:
 Load: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
 
 
-class _Through(dg.IOManager):
+class _LoadOnlyManager(dg.IOManager):
     """An IO manager that only loads: by a function, which gets an IO manager of the project."""
 
     def __init__(self, manager: dg.IOManager, load: Load) -> None:
@@ -448,7 +448,7 @@ class _Through(dg.IOManager):
         return self._load(self._manager, context)
 
 
-class ValuesThrough(AssetValueLoader):
+class AssetLoader(AssetValueLoader):
     """Loads the assets of a graph outside of any run, through a function that gets their IO manager."""
 
     def __init__(self, graph: Any, instance: dg.DagsterInstance, load: Load) -> None:
@@ -459,8 +459,8 @@ class ValuesThrough(AssetValueLoader):
         super()._ensure_resource_instances_in_cache(*args, **kwargs)
         cache: dict[str, Any] = self._resource_instance_cache
         for key, resource in cache.items():
-            if isinstance(resource, dg.IOManager) and not isinstance(resource, _Through):
-                cache[key] = _Through(resource, self._load)
+            if isinstance(resource, dg.IOManager) and not isinstance(resource, _LoadOnlyManager):
+                cache[key] = _LoadOnlyManager(resource, self._load)
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)  # type: ignore[no-untyped-call]

@@ -32,7 +32,7 @@ _OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
 _WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
 TELLING: Final = (NoneType, int, float)
 """Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
-Making: TypeAlias = Literal["query", "itself", "unknown"]
+ReturnKind: TypeAlias = Literal["query", "itself", "unknown"]
 """A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
@@ -45,7 +45,7 @@ class Origin:
     op: dg.OpDefinition
     output: dg.OutputDefinition
 
-    def in_engine(self, *, has_table: bool) -> Making | None:
+    def in_engine(self, *, has_table: bool) -> ReturnKind | None:
         """How the function makes its table in an engine; None if the asset is kept as a value."""
         if not has_table:
             return "query" if self.output.dagster_type.typing_type is Query else None

@@ -24,8 +24,8 @@ from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.node.client import LeftOut, PermittedOutput, SourcesForm, StepAnswer, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.steps.dbt.plan import Built, Plan, Results, write_plan
-from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
+from comity.steps.storage.port import UNBOUND, MeasuredVersion
 
 LEFT_OUT_SAID_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
@@ -64,7 +64,7 @@ class DbtModels:
         write_plan(path, replace(self._plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
-    def built(self, name: str) -> Built | None:
+    def built(self, name: str) -> BuiltModel | None:
         """The result of dbt for a model; None if dbt has not built it, or if another program has."""
         return self._results.so_far().get(self.ids[name])
 
@@ -92,17 +92,17 @@ def dbt_models(
     return DbtModels({name_in(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def content_of(built: Built, partition: str) -> Measured:
+def content_of(built: BuiltModel, partition: str) -> MeasuredVersion:
     """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
     if partition:
         return replace(UNBOUND, columns=tuple(built.columns), dataset=built.dataset)
     bound_by: Any = built.bound_by
-    return Measured(
+    return MeasuredVersion(
         built.digest, built.size, built.media_type, built.rows, tuple(built.columns), bound_by, built.dataset
     )
 
 
-def say_set_aside(log: dg.DagsterLogManager, name: str, built: Built) -> None:
+def say_set_aside(log: dg.DagsterLogManager, name: str, built: BuiltModel) -> None:
     """Say where older rows and values of a model are now, if they had more than the permit allows."""
     for warning in built.warnings:
         log.warning("Comity: %s", warning)

@@ -16,7 +16,7 @@ from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import WriteRefused
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
-from comity.steps.project_stores.enforceable import NO_ROWS, Held
+from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit
 from comity.steps.project_stores.kept_content import DataPlace
 
 
@@ -48,7 +48,7 @@ def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
 
 
 def require_enforceable(
-    context: StepExecutionContext, under_permit_of: Callable[[dg.AssetKey], Held | None]
+    context: StepExecutionContext, under_permit_of: Callable[[dg.AssetKey], OutputUnderPermit | None]
 ) -> None:
     """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
 
@@ -77,12 +77,12 @@ def require_enforceable(
 
 
 def refused_late(
-    under_permit: Held, text: str, value: object = None, cause: TermForm | None = None
+    under_permit: OutputUnderPermit, text: str, value: object = None, cause: TermForm | None = None
 ) -> WriteRefused:
     """The error of a step whose function has run, and may have stored data by itself."""
     return _refusal(under_permit, under_permit.after_work(text, value), cause)
 
 
-def _refusal(under_permit: Held, text: str, cause: TermForm | None = None) -> WriteRefused:
+def _refusal(under_permit: OutputUnderPermit, text: str, cause: TermForm | None = None) -> WriteRefused:
     cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
     return WriteRefused(text, [cause], under_permit.answer)

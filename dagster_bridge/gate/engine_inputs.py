@@ -25,10 +25,10 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, missing, refusing
-from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, loaded_content
-from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, is_table
 
 
@@ -141,10 +141,10 @@ class EngineInput:
         ):
             target = cache(lambda: stack.enter_context(connect()))
 
-            def belongs(partition: str) -> Belongs:
+            def belongs(partition: str) -> PartitionFilter:
                 return belongs_in(node, partition, target().table.partition_column)
 
-            def content(partition: str) -> tuple[Measured, object]:
+            def content(partition: str) -> tuple[MeasuredVersion, object]:
                 media_type = self.recorded[partition]
                 if not media_type:
                     return UNBOUND, UNREAD

@@ -17,11 +17,11 @@ from comity.node.client import TermForm
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.table import Query
-from comity.steps.project_stores.enforceable import Held
-from comity.steps.storage.port import Measured
+from comity.steps.project_stores.enforceable import OutputUnderPermit
+from comity.steps.storage.port import MeasuredVersion
 
 if TYPE_CHECKING:
-    from comity.steps.engines.publishing import Published
+    from comity.steps.engines.publishing import PublishResult
 
 
 def is_in_engine(step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object) -> bool:
@@ -57,16 +57,16 @@ class TableOutput(EngineOutput):
             step.checks.require_none_bars(name)
         super().apply()
 
-    def publish(self) -> Published:
+    def publish(self) -> PublishResult:
         return self._step.tables.publish(
             self._context, self._key, cast("Query", self.value), self.permitted, self._step.answer
         )
 
-    def look(self) -> Mapping[str, Measured]:
-        under_permit = cast("Held", self._step.under_permit(self._context, self._key))
+    def look(self) -> Mapping[str, MeasuredVersion]:
+        under_permit = cast("OutputUnderPermit", self._step.under_permit(self._context, self._key))
         return self._step.tables.after_work(self._context, self._key, under_permit)
 
-    def stored(self) -> Mapping[str, Measured]:
+    def stored(self) -> Mapping[str, MeasuredVersion]:
         step, contents = self._step, super().stored()
         step.note_place(
             self._context, self._key, place_digest(next(iter(contents.values())).dataset), "its engine"

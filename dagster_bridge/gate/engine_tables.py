@@ -12,7 +12,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_column
 from comity.dagster_bridge.dagster_facts.internals import AssetGraph, StepExecutionContext
 from comity.dagster_bridge.dagster_facts.resources import with_resource
-from comity.dagster_bridge.dagster_facts.returned_values import Making, origins_of
+from comity.dagster_bridge.dagster_facts.returned_values import ReturnKind, origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate.output_stores import table_of
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
@@ -21,19 +21,19 @@ from comity.node.client.local_node import REALM
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import sha256
 from comity.steps.course.errors import WriteRefused, refusing
-from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.step_written_tables import Before, look_after, look_before, require_checkable
+from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.obligations import all_obliged, require_alike
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import DATA, DataPlace
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.engines.publishing import Published
+    from comity.steps.engines.publishing import PublishResult
 
 TRIAL: Final = "comity_trial"
 """The key of a resource that only the definitions of `comity dev` have."""
@@ -51,17 +51,17 @@ class EngineTables:
 
     data: Mapping[str, DataPlace]
     is_trial: bool = False
-    before: dict[dg.AssetKey, tuple[Held, Before]] = field(
-        default_factory=dict[dg.AssetKey, tuple[Held, Before]]
+    before: dict[dg.AssetKey, tuple[OutputUnderPermit, TableBefore]] = field(
+        default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, TableBefore]]
     )
 
     def table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
         """The table of an asset; None if it has another place, or a wrong one."""
         return table_of("/".join(key.path), metadata_in(context, key), self.data)
 
-    def makings(self, context: StepExecutionContext) -> dict[dg.AssetKey, Making]:
+    def makings(self, context: StepExecutionContext) -> dict[dg.AssetKey, ReturnKind]:
         """How each output that may stay in an engine is made. For an op of a graph, these are the graph's outputs."""
-        makings: dict[dg.AssetKey, Making | None] = {
+        makings: dict[dg.AssetKey, ReturnKind | None] = {
             origin.key: origin.in_engine(has_table=self.table(context, origin.key) is not None)
             for origin in origins_of(context)
         }
@@ -101,7 +101,12 @@ class EngineTables:
             return place_digest(target.dataset())
 
     def before_work(
-        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held, *, has_query: bool
+        self,
+        context: StepExecutionContext,
+        key: dg.AssetKey,
+        under_permit: OutputUnderPermit,
+        *,
+        has_query: bool,
     ) -> None:
         """Check an output before the step's function runs.
 
@@ -132,7 +137,7 @@ class EngineTables:
         query: Query,
         permitted: Sequence[PermittedOutput],
         answer: StepAnswer | None,
-    ) -> Published:
+    ) -> PublishResult:
         """Write the table of a query. Without a permit, all of it is written.
 
         Raises:
@@ -172,8 +177,8 @@ class EngineTables:
             raise unwritable("query_invalid", text)
 
     def after_work(
-        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held
-    ) -> dict[str, Measured]:
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
+    ) -> dict[str, MeasuredVersion]:
         """The content of each partition of a table that the function has written by itself.
 
         Raises:
@@ -198,18 +203,20 @@ class EngineTables:
             yield (table.parts(str, key.path[-1]) if table is not None else key.path)[-1]
 
     def _look_after(
-        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held
-    ) -> dict[str, Measured]:
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
+    ) -> dict[str, MeasuredVersion]:
         what = f"the function has run, and {name_in(context, key)} is not recorded"
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             filters = _partition_filters(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
-            _, before = self.before.pop(key, (under_permit, Before()))
+            _, before = self.before.pop(key, (under_permit, TableBefore()))
             return look_after(
                 target, under_permit.permitted, filters, subject, before, self._table_names(context)
             )
 
-    def beside_value(self, context: StepExecutionContext, key: dg.AssetKey, under_permit: Held) -> None:
+    def beside_value(
+        self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
+    ) -> None:
         """Look at the declared table of an output whose function has returned a value. It may have written both.
 
         Raises:
@@ -262,7 +269,7 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
 
 def _partition_filters(
     context: StepExecutionContext, key: dg.AssetKey, target: Target, partitions: Iterable[str]
-) -> dict[str, Belongs]:
+) -> dict[str, PartitionFilter]:
     """For each partition, the condition that selects its rows in the table."""
     node = context.job_def.asset_layer.get(key)
     return {partition: belongs_in(node, partition, target.table.partition_column) for partition in partitions}

@@ -52,7 +52,7 @@ from comity.dagster_bridge.gate.failures import (
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import columns_withheld
-from comity.dagster_bridge.gate.output_stores import Unbound
+from comity.dagster_bridge.gate.output_stores import UnboundOptions
 from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
 from comity.dagster_bridge.gate.watched_results import WatchedResults
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
@@ -117,7 +117,7 @@ class GateOptions:
     revision: str = ""
     wait_max_s: float = 60.0
     """How long a step waits for its decision, and its results for a node that is not running."""
-    unbound: Unbound = field(default_factory=Unbound)
+    unbound: UnboundOptions = field(default_factory=UnboundOptions)
     data: Mapping[str, DataPlace] = field(default_factory=dict[str, "DataPlace"], compare=False)
     """The places of data that functions store by themselves, by a pattern of asset names."""
     stores: Stores = field(default_factory=lambda: NO_STORES, compare=False)

@@ -29,7 +29,7 @@ from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
 from comity.dagster_bridge.dagster_facts.stores import stores_of, warn_of_misspelled
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
+from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.ungoverned_tests import in_test
@@ -114,7 +114,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         location=location,
         revision=revision,
         wait_max_s=wait_max_s,
-        unbound=Unbound(unbound_reads, unbound_writes, preview_writes),
+        unbound=UnboundOptions(unbound_reads, unbound_writes, preview_writes),
         data=dict(data or {}),
         stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
         unseen=frozenset(unseen_assets(definitions, data or {})),

@@ -25,7 +25,7 @@ from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_
 from comity.dagster_bridge.gate.lake_tables import lake_outputs
 from comity.dagster_bridge.gate.output_stores import (
     BindsContent,
-    Unbound,
+    UnboundOptions,
     manager_of,
     place_of,
     require_sealed_between_ops,
@@ -43,7 +43,7 @@ from comity.steps.course.errors import ReadRefused, StepError, StepRefused, Writ
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
 from comity.steps.storage.port import Slot
 
@@ -84,7 +84,7 @@ class GovernedStep(Course):
 
     origins: frozenset[str]
     """Every asset that the outputs come from, however far up."""
-    unbound: Unbound
+    unbound: UnboundOptions
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
     tables: EngineTables
@@ -175,14 +175,14 @@ class GovernedStep(Course):
             self.require_recordable(outputs[0], context, output_name)
         return outputs
 
-    def under_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> Held | None:
+    def under_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
         """An output under the permit of one partition, a restricted one if there is any; None if none is permitted."""
         outputs, name = self._permitted_partitions(context, key), name_in(context, key)
         if not outputs:
             return None
         declared = next((output.columns for output in self.form.outputs if output.asset == name), None) or ()
         place = self.data_place(context, key)
-        return Held(
+        return OutputUnderPermit(
             self.answer, max(outputs, key=withholds), declared, None if isinstance(place, Table) else place
         )
 

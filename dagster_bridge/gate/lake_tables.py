@@ -16,9 +16,9 @@ from comity.dagster_bridge.gate.output_stores import kept_by, manager_of
 from comity.node.client import TermForm
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import loaded_content
-from comity.steps.storage.port import LAKE_TABLE, Measured
+from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
 
 if TYPE_CHECKING:
     from comity.steps.lakes.port import Lake
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def lake_outputs(
-    course: Course, context: StepExecutionContext, output_name: str, under_permit: Held | None
+    course: Course, context: StepExecutionContext, output_name: str, under_permit: OutputUnderPermit | None
 ) -> dict[str, LakeOutput]:
     """The partitions of an output whose work has begun, if its IO manager keeps it in a lake table.
 
@@ -60,7 +60,7 @@ class LakeInput:
         self._course, self._name, self._manager, self._context = course, name, manager, context
         self._hashed: dict[str, Lake] = {}
 
-    def content(self, partition: str) -> Measured | None:
+    def content(self, partition: str) -> MeasuredVersion | None:
         """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
         if not lake_kind(self._manager):
             return None
@@ -96,15 +96,15 @@ class InLake:
     """A partition that `comity adopt` has found in a lake table. `kept` hashes it as earlier releases did."""
 
     lake: Lake
-    content: Measured
-    kept: Callable[[], tuple[Measured, object]]
+    content: MeasuredVersion
+    kept: Callable[[], tuple[MeasuredVersion, object]]
 
     @staticmethod
     def of(manager: object, context: dg.InputContext) -> InLake | None:
         lake = lake_of(manager, context, partitions_in(context)[0]) if lake_kind(manager) else None
         return None if lake is None else InLake(lake, lake.content(), partial(kept_by, manager, context))
 
-    def as_recorded(self, media_type: str) -> Measured | None:
+    def as_recorded(self, media_type: str) -> MeasuredVersion | None:
         """The content for a record with another kind of digest; None for any other record."""
         if not media_type or media_type.startswith(LAKE_TABLE):
             return None
@@ -113,9 +113,9 @@ class InLake:
         except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
             return loaded_content(self.lake.table())[0]
 
-    def adopted(self, course: Course, asset: str, partition: str) -> Measured:
+    def adopted(self, course: Course, asset: str, partition: str) -> MeasuredVersion:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
         from comity.steps.lakes.writing import LakeOutput
 
-        under_permit = Held(course.answer, course.permitted(asset, partition), (), None)
+        under_permit = OutputUnderPermit(course.answer, course.permitted(asset, partition), (), None)
         return LakeOutput(course, under_permit, lambda: self.lake).adopted(self.lake, self.content)

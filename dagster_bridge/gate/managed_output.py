@@ -18,11 +18,11 @@ from comity.dagster_bridge.gate.subject_columns import subjects_of
 from comity.protocol.writing.spelling import with_article
 from comity.steps.course.output import KeptOutput
 from comity.steps.course.saved_output import SavedOutput
-from comity.steps.dbt.plan import Built
+from comity.steps.dbt.plan import BuiltModel
 from comity.steps.engines.restricting import taken_out
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import declared_content
-from comity.steps.storage.port import UNBOUND, Measured, Slot, with_older_rows
+from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, with_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 
@@ -33,8 +33,8 @@ def slots_of(context: StepExecutionContext, key: dg.AssetKey) -> list[Slot]:
 class ModelOutput(KeptOutput):
     """A model that dbt's process has held to its permit, checked and hashed. The value is its report."""
 
-    def stored(self) -> Mapping[str, Measured]:
-        built = cast("Built", self.value)
+    def stored(self) -> Mapping[str, MeasuredVersion]:
+        built = cast("BuiltModel", self.value)
         self.restricted = taken_out(built.columns_withheld, built.rows_withheld, self.permitted[0])
         return {
             slot.partition: with_older_rows(content_of(built, slot.partition), kept=built.keeps_rows)
@@ -66,7 +66,7 @@ class ManagedOutput(SavedOutput):
     def apply(self) -> None:
         """Restrict the value to its permit, and find its subjects, if an IO manager is to get it."""
         step, context, key = self._step, self._context, self._key
-        self.held = cast("Held", step.under_permit(context, key))
+        self.held = cast("OutputUnderPermit", step.under_permit(context, key))
         if self._manager is None:
             return
         lakes, table = list(step.lakes.get(key, {}).values()), step.tables.table(context, key)
@@ -80,7 +80,7 @@ class ManagedOutput(SavedOutput):
             context, key, value, keeps_class=handed_over.restricted is not None
         )
 
-    def content(self, held: Held) -> Measured:
+    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of a stored partition; `UNBOUND` if it cannot be found or hashed."""
         if self.given is not None:
             lakes = self._step.lakes.get(self._key)
@@ -100,7 +100,7 @@ class ManagedOutput(SavedOutput):
             self.storing.log.warning(text, name_in(self._context, self._key), why)
             return UNBOUND
 
-    def _checked_content(self, under_permit: Held) -> Measured:
+    def _checked_content(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """The content as the IO manager keeps it, or else in the declared place. Both have to keep to the permit."""
         place, handed_over, kind = under_permit.place, self.given, type(self.value)
         if handed_over is None:
@@ -111,7 +111,7 @@ class ManagedOutput(SavedOutput):
                 return declared_content(place, under_permit.permitted.partition)[0]
             from comity.steps.project_stores.stored_table import placed_content
 
-            return placed_content(place, under_permit, Given(), must_see=under_permit.must_see)
+            return placed_content(place, under_permit, ValueSummary(), must_see=under_permit.must_see)
         if place is not None and under_permit.must_see:
             from comity.steps.project_stores.stored_table import require_placed
 

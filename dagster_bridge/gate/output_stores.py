@@ -19,7 +19,7 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import DATA, UNREAD, DataPlace, file_content, loaded_content
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 
 Reads: TypeAlias = Literal["refuse", "declared", "allow"]
 Writes: TypeAlias = Literal["refuse", "recorded", "allow"]
@@ -27,7 +27,7 @@ PreviewWrites: TypeAlias = Literal["refuse", "allow"]
 
 
 @dataclass(frozen=True, slots=True)
-class Unbound:
+class UnboundOptions:
     """The data that governed steps may read and write outside of Comity's own stores.
 
     Attributes:
@@ -75,7 +75,7 @@ class BindsContent(Protocol):
 
     def prepare_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None: ...
 
-    def kept(self, context: dg.InputContext) -> Measured: ...
+    def kept(self, context: dg.InputContext) -> MeasuredVersion: ...
 
 
 def manager_of(context: StepExecutionContext, output_name: str) -> object:
@@ -116,7 +116,7 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer
 
 def kept_by(
     manager: Any, context: dg.InputContext, hashes: Callable[[], object] = lambda: True
-) -> tuple[Measured, object]:
+) -> tuple[MeasuredVersion, object]:
     """The content of one partition as an IO manager keeps it, and its value, or `UNREAD`.
 
     Values in files are hashed as bytes, so nothing is parsed before it is verified. `hashes` is as in `loaded_content`.

@@ -55,9 +55,9 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at
-from comity.steps.storage.port import Measured, WrittenFile
+from comity.steps.storage.port import MeasuredVersion, WrittenFile
 from comity.steps.tables.formats import UnwritableError, is_batch_frame
 
 _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
@@ -132,7 +132,7 @@ class ProjectStores:
         empty_partitions, media_types = set[str](), set[str]()
         lake = LakeInput(step, name, manager, context)
 
-        def content(partition: str) -> tuple[Measured, object]:
+        def content(partition: str) -> tuple[MeasuredVersion, object]:
             lake_content, loading = lake.content(partition), of_partition(context, partition)
             with refusing(ReadRefused, f"{name} is not verified", step.answer):
                 has_digest = partial(step.recorded_as, name, partition)
@@ -224,7 +224,10 @@ class ProjectStores:
         name, run_and_step = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
         step.require_storable(context, output.output_name, key, has_value=True)
-        under_permit, managed = cast("Held", under_permit), ManagedOutput(step, context, key, manager, output)
+        under_permit, managed = (
+            cast("OutputUnderPermit", under_permit),
+            ManagedOutput(step, context, key, manager, output),
+        )
         try:
             step.require_same_code()
             step.checks.require_none_bars(name)
@@ -288,7 +291,10 @@ class ProjectStores:
         manager = _storing_manager(step_context, key, output)
         if isinstance(manager, BindsContent):
             return
-        name, under_permit = name_in(step_context, key), cast("Held", step.under_permit(step_context, key))
+        name, under_permit = (
+            name_in(step_context, key),
+            cast("OutputUnderPermit", step.under_permit(step_context, key)),
+        )
         managed = self._being_stored.pop((step_context.run_id, step_context.step.key), None)
         kept_output = managed or _hand_over_stored(step, step_context, key, output)
         if isinstance(kept_output, ManagedOutput):
@@ -340,7 +346,7 @@ def _hand_over_stored(
     return kept_output
 
 
-def _require_no_obstacle(under_permit: Held, kind: type, value: object = None) -> None:
+def _require_no_obstacle(under_permit: OutputUnderPermit, kind: type, value: object = None) -> None:
     """Refuse an output after the work, if a value of this class cannot be held to its permit."""
     if obstacle := under_permit.obstacle(kind):
         raise refused_late(under_permit, obstacle, value)
@@ -362,7 +368,7 @@ def _report_versions(
     }
 
 
-def _require_placed_beside(under_permit: Held, value: object) -> None:
+def _require_placed_beside(under_permit: OutputUnderPermit, value: object) -> None:
     """Look at the declared place of an output that one of Comity's IO managers is about to store.
 
     Raises:
@@ -377,7 +383,7 @@ def _require_placed_beside(under_permit: Held, value: object) -> None:
     from comity.steps.project_stores.stored_table import require_placed
 
     try:
-        require_placed(under_permit, Given(), must_see=False)
+        require_placed(under_permit, ValueSummary(), must_see=False)
     except UnwritableError as exc:
         raise refused_late(
             under_permit, f"{under_permit.permitted.asset} is not written: {exc}", cause=exc.cause

@@ -28,14 +28,14 @@ from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
-from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
-    from comity.steps.tables.seen_tables import Seen
+    from comity.steps.tables.seen_tables import SeenTable
 
 
 def value_to_store(
@@ -43,9 +43,9 @@ def value_to_store(
     manager: object,
     output: dg.Output[Any],
     permitted: Sequence[PermittedOutput],
-    under_permit: Held,
+    under_permit: OutputUnderPermit,
     lakes: Sequence[LakeOutput],
-) -> tuple[Any, Given]:
+) -> tuple[Any, ValueSummary]:
     """Restrict a value to its permit. Returns the value for the IO manager, and a description of it.
 
     `lakes` has the partitions of an output in a lake table. Raises as `narrowed`.
@@ -55,7 +55,7 @@ def value_to_store(
         limits(under_permit.permitted) or under_permit.must_see
     ):
         is_list = value.__class__ is list
-        return value, Given(rows=len(value) if is_list else 0, had_data=had_data, is_counted=is_list)
+        return value, ValueSummary(rows=len(value) if is_list else 0, had_data=had_data, is_counted=is_list)
     from comity.steps.project_stores.stored_table import narrowed
 
     def kept(withheld: Sequence[str]) -> KeptTable | None:
@@ -73,8 +73,12 @@ def value_to_store(
 
 
 def stored_content(
-    manager: Any, context: dg.OutputContext, value: object, under_permit: Held, handed_over: Given
-) -> Measured:
+    manager: Any,
+    context: dg.OutputContext,
+    value: object,
+    under_permit: OutputUnderPermit,
+    handed_over: ValueSummary,
+) -> MeasuredVersion:
     """The content of the partition that an IO manager has just stored, with the columns that the store has.
 
     Raises:
@@ -96,8 +100,12 @@ def stored_content(
 
 
 def _read_back(
-    manager: Any, context: dg.OutputContext, value: object, under_permit: Held, handed_over: Given
-) -> Measured:
+    manager: Any,
+    context: dg.OutputContext,
+    value: object,
+    under_permit: OutputUnderPermit,
+    handed_over: ValueSummary,
+) -> MeasuredVersion:
     """Hash a stored partition, and check the whole of it against the permit: a store may keep older rows.
 
     If older rows are possible and Comity sees no table, the content names no rows or columns. A strict permit then
@@ -155,7 +163,7 @@ def _table_in_store(
     loaded: object,
     paths: Mapping[str, Any] | None,
     partition: str,
-) -> tuple[Seen | None, str]:
+) -> tuple[SeenTable | None, str]:
     """The table that the store has now, or why Comity sees none. `loaded` is `UNREAD` if only files were hashed."""
     from comity.steps.tables.seen_tables import seen_in
 
@@ -168,7 +176,7 @@ def _table_in_store(
     return _table_in_files(manager, loading, paths[partition])
 
 
-def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> Seen | None:
+def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> SeenTable | None:
     """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
     from comity.steps.project_stores.spark_frames import with_all_columns
     from comity.steps.tables.seen_tables import seen_at, seen_in
@@ -187,7 +195,7 @@ def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: An
     return table
 
 
-def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen | None, str]:
+def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[SeenTable | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
     from comity.steps.tables.seen_tables import seen_at, seen_in
 

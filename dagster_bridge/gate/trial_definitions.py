@@ -154,7 +154,7 @@ class Samples(dg.IOManager):
             InputMissing: there is no sample, or it is not a table.
         """
         from comity.steps.tables.arrow import parse_table
-        from comity.steps.tables.data_frames import Wanted
+        from comity.steps.tables.data_frames import WantedTableType
 
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)
@@ -174,7 +174,7 @@ class Samples(dg.IOManager):
             cause = TermForm("file_unusable", message=str(exc))
             raise InputMissing(f"{files[form]} is not read: {exc}", [cause]) from exc
         context.log.info("Comity: %s is a partner's asset. The step reads the sample %s", name, files[form])
-        wanted = Wanted.of(
+        wanted = WantedTableType.of(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")
         )
         return {"sample": wanted.table(table)} if wanted.by_partition else wanted.table(table)

@@ -12,11 +12,11 @@ from typing import Any, TypeAlias, cast
 
 import dagster as dg
 
-Bare: TypeAlias = tuple[object, int]
+StrippedResult: TypeAlias = tuple[object, int]
 """A result with its value alone, and how many entries were taken out."""
 
 
-def without_metadata(result: object) -> Bare:
+def without_metadata(result: object) -> StrippedResult:
     """A result of a step's function with its value alone, and how many entries were taken out.
 
     A data version stays, because Dagster needs it to tell what is stale. So does a check's verdict. The metadata
@@ -60,7 +60,7 @@ def without_metadata(result: object) -> Bare:
     return result, 0
 
 
-def bare_output(output: Any) -> Bare:
+def bare_output(output: Any) -> StrippedResult:
     """An output with its value and its data version alone. Dagster has merged all its metadata into it."""
     kind = cast("Any", type(output))
     if isinstance(output, dg.DynamicOutput):

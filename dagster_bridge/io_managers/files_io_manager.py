@@ -19,7 +19,7 @@ from comity.steps.storage.disk.local_paths import local_setting
 from comity.steps.storage.exchange.shared_locations import locations_setting
 from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import Found, Slot, WrittenFile
+from comity.steps.storage.port import Slot, StoredVersion, WrittenFile
 
 log = logging.getLogger("comity.dagster_bridge")
 
@@ -96,7 +96,9 @@ class GovernedFilesIOManager(GovernedIOManager):
     def _folder(self) -> Path:
         return place_of(self.base)
 
-    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, version: Found[Any]) -> None:
+    def _admitted(
+        self, reader: Reader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
+    ) -> None:
         governed = read_governed_assets(self._home()) if not asset.partners and self.publish else None
         if governed is None:
             return

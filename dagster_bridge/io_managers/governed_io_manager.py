@@ -61,10 +61,10 @@ from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.port import (
     FileError,
     FileMissingError,
-    Found,
-    Measured,
+    MeasuredVersion,
     Reversibility,
     Slot,
+    StoredVersion,
     words_of,
 )
 from comity.steps.storage.samples_and_previews import kept_in
@@ -110,7 +110,7 @@ class Reader:
         governed = read_governed_assets(home or self.home)
         return governed is None or governed.name([asset.name])
 
-    def admitted(self, asset: InputAsset[C], partition: str, key_of: KeyOf | None = None) -> Found[C]:
+    def admitted(self, asset: InputAsset[C], partition: str, key_of: KeyOf | None = None) -> StoredVersion[C]:
         """The version of one partition that the node admits. Raises as `verified` and `opened`."""
         if self.step is not None:
             return self.step.read(asset, partition)
@@ -178,11 +178,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return self.are_tables(value, ()) or isinstance(value, Mapping)
 
     def _holds_kind(self, kind: type, permitted: PermittedOutput) -> bool:
-        from comity.steps.tables.data_frames import Wanted
+        from comity.steps.tables.data_frames import WantedTableType
 
         if issubclass(kind, self._written_kind):
             return changes_values(permitted) or not withheld_groups(permitted)
-        wanted = Wanted.of(kind, None)
+        wanted = WantedTableType.of(kind, None)
         is_table = wanted.kind is not None or hasattr(kind, "__arrow_c_stream__")
         return is_table or (wanted.by_partition and bool(permitted.partition))
 
@@ -324,7 +324,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         except (FileError, ConfigError) as exc:
             raise unusable(ReadRefused, f"{shown} is not read", exc) from exc
 
-    def kept(self, context: dg.InputContext) -> Measured:
+    def kept(self, context: dg.InputContext) -> MeasuredVersion:
         """The version of one partition that is in its place, whether or not a record vouches for it.
 
         If it has a `seal`, its digest is only the word of the file.
@@ -339,9 +339,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         (partition,) = partitions_in(context)
         found = asset.find(partition)
         if found.sealed is not None:
-            return Measured(found.digest, found.size, found.media_type, seal=found.sealed[0].seal)
+            return MeasuredVersion(found.digest, found.size, found.media_type, seal=found.sealed[0].seal)
         table: Any = store.parsed(found, partners=asset.partners)
-        return Measured(
+        return MeasuredVersion(
             found.digest, found.size, found.media_type, len(table), column_names(table), salted=found.salted
         )
 
@@ -353,11 +353,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """The organization's own folder that the store is in."""
         raise NotImplementedError
 
-    def _admitted(self, reader: Reader, asset: InputAsset[Any], partition: str, version: Found[Any]) -> None:
+    def _admitted(
+        self, reader: Reader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
+    ) -> None:
         """Called with each version that the node has admitted."""
 
     def _load(self, context: dg.InputContext) -> object:
-        from comity.steps.tables.data_frames import AS_STORED, Wanted, kept_in_memory
+        from comity.steps.tables.data_frames import AS_STORED, WantedTableType, kept_in_memory
 
         step_context = _step_context(context)
         store = self._store()
@@ -368,9 +370,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             # A first partition that reads the one before it has no input. Dagster's own IO managers return None, too.
             return None
         options = context.definition_metadata or {}
-        wanted = Wanted.of(context.dagster_type.typing_type, options.get(COLUMNS))
+        wanted = WantedTableType.of(context.dagster_type.typing_type, options.get(COLUMNS))
         if options.get(AS_STORED):
-            wanted = Wanted(AS_STORED, by_partition=False, columns=None)
+            wanted = WantedTableType(AS_STORED, by_partition=False, columns=None)
         pickled: Mapping[str, object] = {}
         if not reader.verifies(asset):
             instance = instance_of(context)
@@ -394,7 +396,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     def _found_all(
         self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]
-    ) -> Iterator[tuple[str, Found[Any]]]:
+    ) -> Iterator[tuple[str, StoredVersion[Any]]]:
         """The version of each partition, verified if the asset is governed."""
         asset = asset.expecting(partitions) if isinstance(asset, StoredAsset) else asset
         for partition in partitions:

@@ -37,7 +37,7 @@ from comity.steps.node_access.preview_choice import PREVIEW
 from comity.steps.storage.port import Slot
 
 if TYPE_CHECKING:
-    from comity.steps.pooling.asking import Outcome, Wish
+    from comity.steps.pooling.asking import Outcome, PoolRequest
 
 QUESTION: Final = "comity/question"
 """On a materialization of a pooled asset: the id of its question."""
@@ -91,11 +91,11 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     members = sorted(set(sites))
 
     def pool() -> Any:
-        from comity.steps.pooling.asking import Wish
+        from comity.steps.pooling.asking import PoolRequest
 
         with as_failures():
             try:
-                _materialize(Wish(sql, members, partial, by_site), coalition, wait_max_s)
+                _materialize(PoolRequest(sql, members, partial, by_site), coalition, wait_max_s)
             except ConfigError as exc:
                 cause = TermForm("config_wrong", message=str(exc))
                 raise StepRefused(f"{name} is not pooled: {exc}", [cause]) from exc
@@ -114,7 +114,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     return asset
 
 
-def _materialize(wish: Wish, coalition: str, wait_max_s: float | None) -> None:
+def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) -> None:
     """Ask as the gate's options say, and store the result as the asset of the current step."""
     context = current_step()
     if context is None or in_test():
@@ -179,7 +179,7 @@ def _gate(context: StepExecutionContext) -> Gate:
     return gate
 
 
-def _pooled(context: StepExecutionContext, gate: Gate, wish: Wish, coalition: str) -> Outcome:
+def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolRequest, coalition: str) -> Outcome:
     from comity.steps.pooling.asking import in_words, pooled
 
     try:

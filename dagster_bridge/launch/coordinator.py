@@ -30,7 +30,7 @@ from comity.dagster_bridge.dagster_facts.instance import (
     with_hold,
 )
 from comity.dagster_bridge.gate.failures import INTENT, NEEDS
-from comity.dagster_bridge.launch.decision import Decision, Said
+from comity.dagster_bridge.launch.decision import Decision, StepDecision
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.report import (
     ASKED_AT_TAG,
@@ -308,6 +308,8 @@ def _is_due(run: dg.DagsterRun, since: int, now: float) -> bool:
 def _decision(run: dg.DagsterRun, standing: RunStanding | None) -> Decision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
     if standing is not None and standing.steps:
-        return Decision("hold", tuple(Said(step, said) for step, said in sorted(standing.steps.items())))
+        return Decision(
+            "hold", tuple(StepDecision(step, said) for step, said in sorted(standing.steps.items()))
+        )
     said = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
     return Decision("hold", causes=(said,))

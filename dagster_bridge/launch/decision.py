@@ -14,11 +14,11 @@ from comity.node.client import ExplainAnswer, LaunchAnswer, StepAnswer, TermForm
 from comity.steps.course.asking import PERMITTED, UNDECIDED
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, Slot, Unit
+    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep, Slot
 
-Word: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
+RunAction: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
 
-_DECIDING: Final[Mapping[Word, tuple[str, ...]]] = {
+_DECIDING: Final[Mapping[RunAction, tuple[str, ...]]] = {
     "proceed": ("restrict",),
     "narrow": ("refuse",),
     "hold": UNDECIDED,
@@ -28,7 +28,7 @@ _DECIDING: Final[Mapping[Word, tuple[str, ...]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class StepDecision:
     """The node's answer about one unit of work. `foreseen`: from a dry run here, before the unit's inputs exist."""
 
     unit: str
@@ -57,8 +57,8 @@ class Decision:
         facts: the facts of the run, if the node was asked about them.
     """
 
-    word: Word
-    said: tuple[Said, ...] = ()
+    word: RunAction
+    said: tuple[StepDecision, ...] = ()
     slots: frozenset[Slot] = frozenset()
     waiting: frozenset[Slot] = frozenset()
     causes: tuple[TermForm, ...] = ()
@@ -72,7 +72,7 @@ class Decision:
             each.answer.outcome == "restrict" and not each.foreseen for each in self.said
         ):
             return "restrict"
-        words: Mapping[Word, str] = {
+        words: Mapping[RunAction, str] = {
             "proceed": "execute",
             "narrow": "restrict",
             "hold": "defer",
@@ -116,7 +116,7 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     now = {unit.name: said for unit, said in zip(facts.now, answer.steps, strict=True)}
     later = {unit.name: said for unit, said in zip(facts.later, answer.later, strict=True)}
     said = tuple(
-        Said(unit.name, now[unit.name] if unit.name in now else later[unit.name])
+        StepDecision(unit.name, now[unit.name] if unit.name in now else later[unit.name])
         for unit in facts.units
         if unit.name in now or unit.name in later
     )
@@ -139,7 +139,7 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     return Decision("narrow", said, frozenset(permitted), frozenset(waiting))
 
 
-def _permitted(unit: Unit, answer: StepAnswer) -> frozenset[Slot]:
+def _permitted(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
     if answer.outcome == "ungoverned":
         return unit.slots
     if answer.outcome not in PERMITTED:
@@ -150,7 +150,7 @@ def _permitted(unit: Unit, answer: StepAnswer) -> frozenset[Slot]:
     return unit.slots & listed
 
 
-def _foreseen(unit: Unit, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
+def _foreseen(unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
     """The outputs of a later unit that are worth beginning: all or none.
 
     They are worth it if the unit's inputs can be made, and the unit is not refused already.

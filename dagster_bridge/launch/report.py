@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 
 from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, VOTES, Metadata, term_values
-from comity.dagster_bridge.launch.decision import Decision, Said
+from comity.dagster_bridge.launch.decision import Decision, StepDecision
 from comity.node.client import ExplainAnswer, StepAnswer
 from comity.steps.course.asking import UNDECIDED
 
@@ -164,13 +164,13 @@ def table_of(decision: Decision) -> Metadata:
     return metadata
 
 
-def _votes(replies: Iterable[Said]) -> Iterable[_Row]:
+def _votes(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     for reply in replies:
         if not isinstance(reply.answer, ExplainAnswer):
             yield from ((reply.unit, member, vote) for member, vote in sorted(reply.answer.votes.items()))
 
 
-def _ways(replies: Iterable[Said]) -> Iterable[_Row]:
+def _ways(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
     for reply in replies:
         for way in reply.answer.ways:
@@ -202,7 +202,7 @@ def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
     return dg.MetadataValue.table(records, schema)
 
 
-def _waits(reply: Said) -> bool:
+def _waits(reply: StepDecision) -> bool:
     return bool(reply.intent) and reply.answer.outcome in UNDECIDED
 
 

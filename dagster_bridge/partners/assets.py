@@ -28,7 +28,7 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange
-from comity.steps.storage.exchange.shared_locations import Locations, Shared, shared_locations
+from comity.steps.storage.exchange.shared_locations import Locations, SharedLocations, shared_locations
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import FORMATS
 
@@ -134,7 +134,7 @@ def _called_by_notebook() -> bool:
 
 
 def newest_of_partners(
-    client: NodeClient, home: NodePlace | None, exchange: Shared | None = None
+    client: NodeClient, home: NodePlace | None, exchange: SharedLocations | None = None
 ) -> list[PartnerAsset]:
     """The newest version of each partition of partners' assets, as the node knows them now.
 
@@ -180,7 +180,7 @@ def _lying_there(assets: Iterable[PartnerAsset], published: _Published) -> list[
     ]
 
 
-def _published(shared: Shared, home: NodePlace | None = None) -> _Published:
+def _published(shared: SharedLocations, home: NodePlace | None = None) -> _Published:
     """The asset partitions that have a sidecar in a location, with the location and the name there.
 
     Names are not trusted. In a location that only one partner shares, only this partner's assets count.

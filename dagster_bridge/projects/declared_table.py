@@ -13,13 +13,13 @@ from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_
 from comity.dagster_bridge.dagster_facts.resources import with_resource
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in
 from comity.node.client import PermittedOutput
-from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.reading import is_of_rows
-from comity.steps.engines.step_written_tables import Before, look_after
+from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.engines.table import Table
-from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class DeclaredTable:
     table: Table
 
     @contextlib.contextmanager
-    def opened(self, partition: str = "") -> Generator[tuple[Target, Belongs]]:
+    def opened(self, partition: str = "") -> Generator[tuple[Target, PartitionFilter]]:
         """Connect to the table. Yields it, and the rows of one partition."""
         with opened(with_resource(self.table, self.definitions), "/".join(self.node.key.path)) as target:
             yield target, belongs_in(self.node, partition, self.table.partition_column)
@@ -47,7 +47,7 @@ class DeclaredTable:
                 return target.dataset() is not None
         return making is not None
 
-    def content(self, recorded_as: Callable[[str], str], partition: str) -> Measured:
+    def content(self, recorded_as: Callable[[str], str], partition: str) -> MeasuredVersion:
         """As much of the content of a partition as tells whether it exists, and whether its record is about it."""
         with self.opened(partition) as (target, belongs):
             if belongs and not target.has_rows(belongs):
@@ -58,12 +58,12 @@ class DeclaredTable:
                 replace(UNBOUND, bound_by="") if self.table.digest and (belongs or not partition) else UNBOUND
             )
 
-    def checked(self, permitted: PermittedOutput) -> Measured:
+    def checked(self, permitted: PermittedOutput) -> MeasuredVersion:
         """The content of a partition, if it is within its permit. Raises as `look_after`."""
         partition, subject = permitted.partition, subject_column(self.node.metadata)
         with self.opened(partition) as (target, belongs):
             others = (key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys())
             found = look_after(
-                target, permitted, {partition: belongs}, subject, Before(has_rows=False), others
+                target, permitted, {partition: belongs}, subject, TableBefore(has_rows=False), others
             )
             return found[partition]

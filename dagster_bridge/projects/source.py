@@ -13,7 +13,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import asset_name
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.internals import variables_in
 from comity.dagster_bridge.dagster_facts.lake_managers import lake_of
-from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
+from comity.dagster_bridge.dagster_facts.project_managers import AssetLoader, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
@@ -21,12 +21,12 @@ from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.program import definitions_in
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.writing.spelling import asset_spelled
-from comity.steps.agent_queries.sources import Wanted, table_in
+from comity.steps.agent_queries.sources import WantedPartition, table_in
 from comity.steps.engines.reading import is_of_rows, loaded_as
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, loaded_content
 from comity.steps.storage.disk.asset_folder import read_own
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED
 
 
@@ -53,7 +53,7 @@ class ProjectSource:
         self._loader, self._first = None, {}
         self._open.close()
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         key = self._keys.get(wanted.table.path if wanted.table.is_own else wanted.table.asset)
         if key is None:
             return None
@@ -71,7 +71,7 @@ class ProjectSource:
             return _declared(place, wanted)
         if self._loader is None:
             instance = self._open.enter_context(project_instance())
-            self._loader = self._open.enter_context(ValuesThrough(self._graph, instance, _verified))
+            self._loader = self._open.enter_context(AssetLoader(self._graph, instance, _verified))
         metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True, KEY_OF: wanted.key_of}
         if wanted.partition and key in self._first:
             manager, context = self._first[key]
@@ -89,7 +89,7 @@ _FIRST: Final = "comity/first"
 def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     """An input if the node admits its content, and else None."""
 
-    def kept() -> tuple[Measured, object]:
+    def kept() -> tuple[MeasuredVersion, object]:
         return (
             (manager.kept(context), UNREAD)
             if isinstance(manager, BindsContent)
@@ -114,7 +114,7 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     return value if kept()[0] == content else None
 
 
-def _declared(place: DataPlace, wanted: Wanted) -> object | None:
+def _declared(place: DataPlace, wanted: WantedPartition) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
     found = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
     if not isinstance(found, str | Path):

@@ -15,7 +15,7 @@ import trio
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pending_intent import Pursuit, decisive
+from comity.attestation.machines.pending_intent import TrackedIntent, decisive
 from comity.node.agents import tables as catalogue
 from comity.node.agents.delegations import Agent
 from comity.node.agents.runners import Calls
@@ -211,25 +211,25 @@ def _standing(core: CoalitionCore, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     said, is_stale = decisions.answer(core, intent), False
     for coalition, own in together(core, intent) if said.outcome in PERMITTED else ():
-        pursuit = coalition.requester.pursuit(own)
+        tracked = coalition.requester.tracked(own)
         if (
-            pursuit is None
-            or pursuit.permit is None
+            tracked is None
+            or tracked.permit is None
             or filing.wants_asking(coalition, own)
-            or _is_judged_otherwise(coalition, pursuit)
+            or _is_judged_otherwise(coalition, tracked)
         ):
             coalition.ask_again(own)
             is_stale = True
     return StepAnswer(said.intent, "defer") if is_stale else said
 
 
-def _is_judged_otherwise(core: CoalitionCore, pursuit: Pursuit) -> bool:
+def _is_judged_otherwise(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     """Whether new records or the time have changed this node's own vote. Approvals end, and rules may read the hour."""
-    own = pursuit.votes.get(core.identity.member)
+    own = tracked.votes.get(core.identity.member)
     if own is None:
         return False
-    offered = tuple(each.record for each in pursuit.offered)
-    judgement = judge(case_of(core, Draft(pursuit.intent.record, offered, b"", b"")))
+    offered = tuple(each.record for each in tracked.offered)
+    judgement = judge(case_of(core, Draft(tracked.intent.record, offered, b"", b"")))
     return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
 
 

@@ -28,7 +28,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
 from comity.node.facts.result_viewers import classes_to_look
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files, subject_indexes
@@ -226,7 +226,7 @@ def _among(version: Stored, *names: object) -> list[str]:
     ]
 
 
-def _stored(made: Made) -> Stored:
+def _stored(made: VersionRecord) -> Stored:
     held = made.body.content
     columns = list(map(column_as_written, held.columns))
     return Stored(made.body.generation, held.digest.hex(), held.size, held.media_type, held.rows, columns)

@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from comity.node.agents.runners import Runners
 from comity.node.api.openapi import answer_named
-from comity.node.api.operations import Made, Operations
+from comity.node.api.operations import FromRequest, Operations
 from comity.node.api.project_rules import ProjectRules
 from comity.node.api.request_coalition import core_knowing, core_named
 from comity.node.api.unavailable_coalitions import require_none_out
@@ -27,14 +27,14 @@ from comity.node.client.node_client import REPEATS
 from comity.node.client.problems import Problem, Refused, id_in_form
 from comity.node.coalition.invitations import Invitations
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
-from comity.node.core.witnessing import Witnessing
+from comity.node.core.witnessing import WitnessTask
 from comity.node.facts import record_lookup
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.node.home.workers import WorkerToken
-from comity.node.intents.runs.audit_mode import Observer
+from comity.node.intents.runs.audit_mode import AuditModeCounter
 from comity.node.intents.runs.launches import RefusedRepeats
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_facts import Facts
@@ -69,7 +69,7 @@ _PROBLEMS: Final[Mapping[int, Any]] = dict.fromkeys(
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class ApiDependencies:
     """Everything that the API needs beside the service.
 
     Attributes:
@@ -90,14 +90,14 @@ class Surroundings:
     tokens: Mapping[str, bytes]
     addresses: Callable[[], dict[str, tuple[str, ...]]]
     listens: Callable[[], tuple[str, ...]]
-    seen: Callable[[], Mapping[str, Seen]]
+    seen: Callable[[], Mapping[str, PeerConnection]]
     facts: Facts
     page_link: Callable[[PageRole], str]
     home: Home
     desks: Mapping[bytes, RequestContext]
     open_joined: Callable[[], Awaitable[None]]
     runners: Runners
-    witnessing: Witnessing
+    witnessing: WitnessTask
     invitations: Invitations
     site: Site
 
@@ -114,9 +114,9 @@ class RequestContext:
     """
 
     service: Service
-    surroundings: Surroundings
+    surroundings: ApiDependencies
     repeats: RefusedRepeats = field(default_factory=RefusedRepeats)
-    observer: Observer = field(default_factory=Observer)
+    observer: AuditModeCounter = field(default_factory=AuditModeCounter)
     project_rules: ProjectRules = field(default_factory=ProjectRules)
     worker: WorkerToken | None = None
     repeats_s: float | None = None
@@ -236,9 +236,9 @@ async def _meant(request: Request) -> RequestContext:
     return await (await _desk(request)).meant(request, subject)
 
 
-At: TypeAlias = Annotated[RequestContext, Made(_desk)]
+At: TypeAlias = Annotated[RequestContext, FromRequest(_desk)]
 """The parameter by which a route gets the whole node. The context is that of the first coalition."""
-In: TypeAlias = Annotated[RequestContext, Made(_meant)]
+In: TypeAlias = Annotated[RequestContext, FromRequest(_meant)]
 """The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 

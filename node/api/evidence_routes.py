@@ -11,7 +11,7 @@ from comity.node.client.evidence_forms import Challenged, ChallengesForm, Eviden
 from comity.node.client.problems import id_in_form
 from comity.node.core.crossings import together
 from comity.node.facts import evidence
-from comity.node.facts.answers import pursuit_of
+from comity.node.facts.answers import tracked_intent
 from comity.node.intents.deciding import filing
 from comity.node.intents.drafting import attestations
 from comity.protocol.exchange.frames import AskChallengeFrame
@@ -24,7 +24,7 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
     """Challenges for the evidence of a step."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
-    await at.service.call(lambda: pursuit_of(at.core.coalitions.holder(intent, at.core), intent))
+    await at.service.call(lambda: tracked_intent(at.core.coalitions.holder(intent, at.core), intent))
     answers: list[Challenged] = []
     for core, own in await at.service.call(together, at.core, intent):
         if not await at.service.call(evidence.appraises_devices, core):
@@ -35,8 +35,8 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
             ids, wrapped = [each.id for each in given], [each.body.wrapped for each in given]
         else:
             ids, wrapped = await recent_challenges(service), []
-        pursuit = await at.service.call(pursuit_of, core, own)
-        sources = sorted(each.hex() for each in evidence.sources_named(pursuit.intent.body.classes))
+        tracked = await at.service.call(tracked_intent, core, own)
+        sources = sorted(each.hex() for each in evidence.sources_named(tracked.intent.body.classes))
         answers.append(Challenged(own.hex(), key, [each.hex() for each in ids], wrapped, sources))
     return json_answer(answers)
 
@@ -49,7 +49,7 @@ async def give(at: At, form: EvidenceForm) -> Response:
 
     def given() -> EvidenceAnswer:
         core = at.core.coalitions.holder(intent, at.core)
-        named = evidence.sources_named(pursuit_of(core, intent).intent.body.classes)
+        named = evidence.sources_named(tracked_intent(core, intent).intent.body.classes)
         sources = named.intersection(id_in_form(each, "sources") for each in form.sources)
         answered = [id_in_form(each, "challenges") for each in form.challenges]
         written = attestations.attestation(

@@ -38,7 +38,7 @@ _IS_JSON: Final = re.compile(r"application/(?:[\w.+-]+\+)?json *(?:;.*)?", re.IG
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class FromRequest:
     """Marks a parameter that a function makes from the request."""
 
     by: Function
@@ -57,7 +57,9 @@ class Parameters:
         hints = get_type_hints(function, include_extras=True)
         for name, parameter in inspect.signature(function).parameters.items():
             hint: Any = hints[name]
-            made = next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Made)), None)
+            made = next(
+                (each for each in getattr(hint, "__metadata__", ()) if isinstance(each, FromRequest)), None
+            )
             if made is not None:
                 self.made[name] = Parameters(made.by, in_path)
             elif hint is Request:

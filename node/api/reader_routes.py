@@ -26,7 +26,7 @@ from comity.node.api.context import (
 )
 from comity.node.api.metrics_routes import PATH
 from comity.node.api.openapi import answer_named, content_of, list_named
-from comity.node.api.operations import Made
+from comity.node.api.operations import FromRequest
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
 from comity.node.coalition import proposing
 from comity.node.core.agent_sql import statement_shown
@@ -101,7 +101,7 @@ async def _selection(
     return Selection(since, before, asset, class_, outcome, person, member, limit)
 
 
-Chosen: TypeAlias = Annotated[Selection, Made(_selection)]
+SelectionParameter: TypeAlias = Annotated[Selection, FromRequest(_selection)]
 """The parameter by which a route gets the selection."""
 
 
@@ -132,19 +132,19 @@ async def coalition(at: In) -> Response:
 
 
 @routes.get("/credentials", _page_named("CredentialEntry"))
-async def credentials(at: In, chosen: Chosen) -> Response:
+async def credentials(at: In, chosen: SelectionParameter) -> Response:
     """The credentials that this node holds."""
     return await _listed(at, lists.credentials, chosen)
 
 
 @routes.get("/revocations", _page_named("RevocationEntry"))
-async def taken_back(at: In, chosen: Chosen) -> Response:
+async def taken_back(at: In, chosen: SelectionParameter) -> Response:
     """The newest revocations, and which members have acknowledged them."""
     return await _listed(at, lists.revocations, chosen)
 
 
 @routes.get("/intents", _page_named("IntentSummary"))
-async def intents(at: In, chosen: Chosen) -> Response:
+async def intents(at: In, chosen: SelectionParameter) -> Response:
     """The newest intents."""
     return await _listed(at, lists.intents, chosen)
 
@@ -158,7 +158,7 @@ async def intent(at: In, intent: RecordId) -> Response:
 
 
 @routes.get("/decisions", _page_named("DecisionSummary"))
-async def decisions(at: In, chosen: Chosen) -> Response:
+async def decisions(at: In, chosen: SelectionParameter) -> Response:
     """The newest permits and refusals."""
     return await _listed(at, lists.decisions, chosen)
 
@@ -176,7 +176,7 @@ async def workings_of(at: In, named: RecordId) -> Response:
 
 
 @routes.get("/waiting", _page_named("WaitingIntent"))
-async def waiting(at: In, chosen: Chosen) -> Response:
+async def waiting(at: In, chosen: SelectionParameter) -> Response:
     """Everything that waits, and what would help."""
     return await _listed(at, lists.waiting, chosen)
 
@@ -200,13 +200,13 @@ async def departures(at: In, member: str) -> Response:
 
 
 @routes.get("/transitions", _page_named("TransitionEntry"))
-async def transitions(at: In, chosen: Chosen) -> Response:
+async def transitions(at: In, chosen: SelectionParameter) -> Response:
     """Statements by which owners waive their consent right or allow a lower trust tier."""
     return await _listed(at, lists.transitions, chosen)
 
 
 @routes.get("/releases", _page_named("ReleaseEntry"))
-async def copies_agreed(at: In, chosen: Chosen) -> Response:
+async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
     """The agreements to copies for partners, and the copies that wait for one."""
     return await _listed(at, lists.releases, chosen)
 
@@ -220,7 +220,7 @@ async def ids(at: At, beginning: str) -> Response:
 
 
 @routes.get("/lineage/{name:path}", answer_named("Lineage", "PartitionList"))
-async def lineage(at: In, name: str, chosen: Chosen, partition: str | None = None) -> Response:
+async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str | None = None) -> Response:
     """The lineage of an asset or a version."""
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:

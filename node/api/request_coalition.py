@@ -5,7 +5,7 @@ from __future__ import annotations
 import string
 from collections.abc import Sequence
 
-from comity.node.client.coalition_choice import Belonging, chosen
+from comity.node.client.coalition_choice import HomeCoalition, chosen
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
@@ -20,7 +20,7 @@ def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
     """
     every = core.coalitions
     cores = {every.belonging(each): each for each in every}
-    out = {Belonging(each.name, each.coalition): each for each in every.out}
+    out = {HomeCoalition(each.name, each.coalition): each for each in every.out}
     # Without its file and its note, only the beginning of a coalition's id is known.
     begun = (each for each in out if each.coalition and named.startswith(each.coalition))
     one = next(begun, None) or chosen([*cores, *out], named)

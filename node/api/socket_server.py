@@ -145,7 +145,7 @@ async def serve(
     config.keep_alive_timeout = KEEP_ALIVE_S
     config.include_server_header = False
     config.ssl_handshake_timeout = HANDSHAKE_S
-    guests = _Guests(connections_max, ANSWER_S if answer_s is None else answer_s)
+    guests = _OpenConnections(connections_max, ANSWER_S if answer_s is None else answer_s)
     receive = partial(guests.receive, ASGIWrapper(app), config, WorkerContext(None))
     sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
     # With HTTPS nobody waits for the other end to say that it closes.
@@ -165,7 +165,7 @@ class _Connection(TCPServer):
         config: ServerConfig,
         context: WorkerContext,
         stream: trio.SocketStream,
-        guests: _Guests,
+        guests: _OpenConnections,
     ) -> None:
         # Hypercorn takes both kinds of streams. Its annotation names only the encrypted one.
         super().__init__(app, config, context, ConnectionState({}), cast("Any", stream))
@@ -214,7 +214,7 @@ class _Connection(TCPServer):
                     return
 
 
-class _Guests:
+class _OpenConnections:
     """The open connections, the oldest first, and the number that wait for a place."""
 
     def __init__(self, most: int, answer_s: float) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from comity.attestation.authority.epochs import chain
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.store.history import History, Stored
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.bundle import closure, governing_bodies
@@ -16,7 +16,7 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_
 
 BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8
 """Bytes of the records of one bundle. A record takes five times its size in memory while a bundle is made."""
-Held = dict[bytes, Stored]
+RecordsById = dict[bytes, Stored]
 
 
 class _TooLongError(Exception):
@@ -33,7 +33,9 @@ class Bundler:
         unproved: the records that cannot be in a bundle, because a dependency is missing or they have too many.
     """
 
-    def __init__(self, store: History, past: Past, fetch: Callable[[Sequence[bytes]], None]) -> None:
+    def __init__(
+        self, store: History, past: PastGovernance, fetch: Callable[[Sequence[bytes]], None]
+    ) -> None:
         self._store, self._past, self._fetch = store, past, fetch
         self.unproved: set[bytes] = set()
         self.fetches = 0
@@ -47,12 +49,12 @@ class Bundler:
         rules = sorted(store.governance("policy", "taxonomy"), key=lambda record: record.id)
         past.learn(self._epochs, (*rules, *self._commits.values()))
 
-    def bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], Held]]:
+    def bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         """Some parts of the targets, each with all that it depends on. The other targets end in `unproved`."""
         for first in range(0, len(targets), BUNDLE_TARGETS_MAX):
             yield from self._parts(targets[first : first + BUNDLE_TARGETS_MAX])
 
-    def _parts(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], Held]]:
+    def _parts(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         try:
             held, missing = self._close(targets)
             if unasked := sorted(missing - self.unproved):
@@ -73,9 +75,9 @@ class Bundler:
         if targets:
             yield targets, held
 
-    def _close(self, targets: Iterable[bytes]) -> tuple[Held, set[bytes]]:
+    def _close(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
         """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
-        held, missing, size = Held(), set[bytes](), 0
+        held, missing, size = RecordsById(), set[bytes](), 0
 
         def add(wanted: Iterable[bytes]) -> None:
             nonlocal size
@@ -118,7 +120,7 @@ class Bundler:
                 sound |= seen
         return [each for each in targets if each not in self.unproved]
 
-    def encoded(self, targets: Iterable[bytes], held: Held) -> bytes:
+    def encoded(self, targets: Iterable[bytes], held: RecordsById) -> bytes:
         """The bytes of a bundle. The fields are in the order of the canonical encoding."""
         return msgspec.msgpack.encode(
             {

@@ -16,18 +16,18 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters, rows_v1
-from comity.node.audit.bundling import Held
+from comity.node.audit.bundling import RecordsById
 from comity.node.audit.completeness import derive
 from comity.node.audit.coverage import NAMED_MAX
 from comity.node.audit.findings import Findings
-from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, Verified, verified_bundle, wrong
+from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
 from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row, in_words
 from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
@@ -53,7 +53,7 @@ _QUOTED_MAX: Final = 80
 
 
 @dataclass(slots=True)
-class Checked:
+class CheckedReport:
     """The result of the check of a folder.
 
     Attributes:
@@ -67,7 +67,7 @@ class Checked:
     """
 
     audit: Audit
-    proof: Verified
+    proof: VerifiedBundle
     verdict: Verdict | None = None
     totals: Counter[str] = field(default_factory=Counter[str])
     difference: str = ""
@@ -89,7 +89,7 @@ class Checked:
         return sum(self.audit.totals.values()) - self.totals.total()
 
 
-def check(folder: Path, roots: Roots, told: Told) -> Checked:
+def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
     """Check the rows of a folder against its bundles, and its other files against the rows.
 
     The caller has verified the statement, and so the digests of the files.
@@ -99,7 +99,7 @@ def check(folder: Path, roots: Roots, told: Told) -> Checked:
     """
     audit = audit_in(folder)
     verdict = derive(folder, audit, roots, rows_in(folder), told) if audit.log else None
-    checking, tally = _Checking(folder, roots, audit, verdict), Tally(audit.question)
+    checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question)
     sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
     for _, same in groupby(rows_in(folder), key=lambda row: row.record):
@@ -135,7 +135,7 @@ def check(folder: Path, roots: Roots, told: Told) -> Checked:
     return checking.result
 
 
-def _check_page(folder: Path, checked: Checked, tally: Tally, verdict: Verdict) -> None:
+def _check_page(folder: Path, checked: CheckedReport, tally: Tally, verdict: Verdict) -> None:
     audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
     derived = {
         "coalition": epochs[-1].coalition_name,
@@ -169,7 +169,7 @@ def _difference(path: Path, derived: Iterable[bytes]) -> str:
     return "and it was changed during the check"
 
 
-class _Checking:
+class _RowChecker:
     """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
 
     def __init__(self, folder: Path, roots: Roots, audit: Audit, verdict: Verdict | None) -> None:
@@ -179,13 +179,13 @@ class _Checking:
         self._folder, self._roots, self.result = (
             folder,
             roots,
-            Checked(audit, verified_bundle(folder, PROOF, roots), verdict),
+            CheckedReport(audit, verified_bundle(folder, PROOF, roots), verdict),
         )
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
-        self._name, self._held, self._targets = "", Held(), list[Stored]()
+        self._name, self._held, self._targets = "", RecordsById(), list[Stored]()
         self._about = self._against = matters.by_subject(())
-        self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
+        self._past = PastGovernance(self._held.get, audit.member, audit.made, names=audit.question.names)
         self._findings = Findings(self._past, self._against)
         self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 

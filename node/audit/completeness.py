@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.logs.witness import with_two_histories
 from comity.node.audit.coverage import NAMED_MAX, Coverage
@@ -30,7 +30,7 @@ from comity.node.audit.log_files import (
 )
 from comity.node.audit.log_verdict import Late, Log, Verdict
 from comity.node.audit.missing_rows import add_missing_rows
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
@@ -43,7 +43,7 @@ from comity.protocol.writing.identifiers import sha256
 from comity.protocol.writing.toml_values import date_of
 
 
-def controls_among(records: Iterable[Stored], past: Past) -> list[Stored]:
+def controls_among(records: Iterable[Stored], past: PastGovernance) -> list[Stored]:
     return [each for each in records if is_control(each, past)]
 
 
@@ -89,7 +89,7 @@ class Prunings:
         return covering is not None
 
 
-def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: Told) -> Verdict:
+def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: OnProgress) -> Verdict:
     """The verdict on a report with a log. Its files are those that were signed.
 
     Raises:
@@ -120,7 +120,7 @@ class _Reading:
         self.verdict, self._held = Verdict(), dict[bytes, Stored]()
         self.marks, self._places = self.verdict.marks, dict[bytes, int]()
         self._add = self.verdict.coverage.add
-        self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
+        self._past = PastGovernance(self._held.get, audit.member, audit.made, names=audit.question.names)
         for name in self.stated.bundles:
             try:
                 bundle = verified_bundle(folder, name, roots)

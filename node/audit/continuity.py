@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.completeness import add_late, derive
 from comity.node.audit.folder import STATEMENT, digest_of, verified_statement
@@ -78,7 +78,9 @@ def earlier_report(
         yield EarlierReport(name, folder, audit, audit.log, roots)
 
 
-def check_after(verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, told: Told) -> bool:
+def check_after(
+    verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, told: OnProgress
+) -> bool:
     """Add the result of the comparison to a verdict. Returns whether the history continues.
 
     Raises:
@@ -106,7 +108,7 @@ def check_after(verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierRe
     return True
 
 
-def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: Told) -> Verdict:
+def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: OnProgress) -> Verdict:
     """The verdict on an earlier report that can be compared."""
     if earlier.audit.made > audit.made:
         raise ConfigError(f"--after {earlier.name} was made after this report: name the later report first")

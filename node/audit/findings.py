@@ -14,10 +14,10 @@ from comity.attestation.bundles.offline import case_of, counted_by
 from comity.attestation.judgement.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.recognition import vouchings
-from comity.attestation.judgement.reporting_rights import Speakers, is_report, may_report, way_up
-from comity.attestation.judgement.reviews import Counted
+from comity.attestation.judgement.reporting_rights import ReportingRights, is_report, may_report, way_up
+from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.machines.releasing import COPY_DECLINED
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.history import Stored
 from comity.protocol.bodies.contradictions import RULES
@@ -30,7 +30,7 @@ from comity.protocol.writing.spelling import assets_as_written
 from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import AnyRecord
 
-About = Callable[[bytes], Sequence[Stored]]
+RecordsAbout = Callable[[bytes], Sequence[Stored]]
 ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verification", "misbehaviour")
 """The kinds of records that can be adverse."""
 _REPORTED: Final = ("actuation", "observation", "intent")
@@ -71,7 +71,7 @@ class Finding:
         first = f"{date_of(self.said.header.at)} {self.what} {self.target.header.kind} {self.target.id.hex()[:16]}"
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
-    def sentence(self, past: Past) -> str:
+    def sentence(self, past: PastGovernance) -> str:
         body, header = self.said.body, self.said.header
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         is_withdrawn = self.what == "revoked" and self.target.header.kind in (
@@ -88,7 +88,7 @@ class Finding:
         )
 
 
-def _named(record: Stored, past: Past) -> str:
+def _named(record: Stored, past: PastGovernance) -> str:
     kind, short = record.header.kind, record.id.hex()[:16]
     if kind == "credential":
         return f"the credential of {past.holder(record.id)[0]}"
@@ -129,7 +129,7 @@ class Findings:
         against: finds the adverse records that name a record, whoever wrote them.
     """
 
-    def __init__(self, past: Past, against: About) -> None:
+    def __init__(self, past: PastGovernance, against: RecordsAbout) -> None:
         self._past, self._against = past, against
         self._directory: KeyDirectory | None = None
         self._links: dict[bytes, AnyRecord] = {}
@@ -154,7 +154,7 @@ class Findings:
         """Whether somebody who is entitled to it has revoked a record."""
         return any(each.what == "revoked" for each in self._on(record))
 
-    def code(self, votes: Iterable[Stored]) -> list[Counted]:
+    def code(self, votes: Iterable[Stored]) -> list[CountedStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
         held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
         try:
@@ -235,7 +235,7 @@ class Findings:
         if not rules:
             return []
         observers = frozenset[str](name for policy in rules[1:] for name in policy.body.observers)
-        speakers = Speakers(self._past.newest_epoch(), rules[0].body, observers, self._links)
+        speakers = ReportingRights(self._past.newest_epoch(), rules[0].body, observers, self._links)
         return rules if may_report(report, target, speakers) else []
 
     def _verified(self, record: Stored) -> AnyRecord | None:

@@ -102,7 +102,7 @@ def sign(folder: Path, statement: Statement, author: Author, store: History, bun
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
+class VerifiedBundle:
     """The contents of a bundle that was verified."""
 
     report: Report
@@ -111,7 +111,7 @@ class Verified:
     held: dict[bytes, Stored]
 
 
-def verified_bundle(folder: Path, name: str, roots: Roots) -> Verified:
+def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
     """Raises: DecodeError, VerificationError: as `verify_bundle`. The message names the file."""
     data, _ = read_file(folder / name, BUNDLE_BYTES_MAX)
     try:
@@ -124,7 +124,7 @@ def verified_bundle(folder: Path, name: str, roots: Roots) -> Verified:
     form = msgspec.msgpack.decode(data, type=BundleForm)
     held = {each.id: each for each in map(as_stored, form.records) if each is not None}
     epochs = [each for each in map(as_stored, form.epochs) if each is not None]
-    return Verified(report, [held[i] for i in form.targets], epochs, held)
+    return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
 
 
 def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.attestation.authority.signing import key_id
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.logs.notes import Note, parse_note
 from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import subtrees_between
@@ -52,7 +52,7 @@ class LogWriter:
         pruned: the time before which records were pruned. A store without a log has only an unsigned note of it.
     """
 
-    def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: Told) -> None:
+    def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: OnProgress) -> None:
         question, coverage = audit.question, audit.coverage
         self._audit, self._earlier, self._rules_at = audit, earlier, 0
         self._given, self._question, self._found, self._told = given, question, coverage, told

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.deletions import DELETED
 from comity.attestation.machines.releasing import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
-from comity.node.audit.findings import ADVERSE, About
+from comity.node.audit.findings import ADVERSE, RecordsAbout
 from comity.node.audit.past_governance import Find
 from comity.node.audit.rows_from_records import ABOUT_COPIES, Matter, named_by
 from comity.node.client.look_forms import LOOKED
@@ -25,7 +25,7 @@ NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
 _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
-def by_subject(records: Iterable[Stored]) -> About:
+def by_subject(records: Iterable[Stored]) -> RecordsAbout:
     """Return a function that finds those of some records whose header names a subject."""
     found: dict[bytes, list[Stored]] = {}
     for record in records:
@@ -34,14 +34,14 @@ def by_subject(records: Iterable[Stored]) -> About:
     return lambda subject: found.get(subject, ())
 
 
-def adverse(store: History) -> About:
+def adverse(store: History) -> RecordsAbout:
     """Return a function that finds the adverse records about a subject, of any time."""
     return by_subject(
         each for each in store.governance(*ADVERSE) if each.kind.is_adverse(each.header.outcome)
     )
 
 
-def request(intent: Stored, about: About, against: About, find: Find) -> Matter:
+def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Find) -> Matter:
     """The matter of an intent. Only its own organization decides on it, and records its results.
 
     It has each member's newest vote, unless a decision is as new.
@@ -84,11 +84,11 @@ def _was_asked(vote: Stored, intent: Stored, find: Find) -> bool:
     return (ask.header.member, ask.body.intent, ask.body.t) == (intent.header.member, intent.id, vote.body.t)
 
 
-def _revocations(record: Stored, against: About) -> list[Stored]:
+def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
     return [each for each in against(record.id) if each.header.kind == "revocation"]
 
 
-def copy(observation: Stored, version: Stored | None, against: About, find: Find) -> Matter:
+def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
     fits = (
         version is not None
@@ -145,7 +145,7 @@ def _is_version(record: Stored) -> bool:
 
 
 def matters(
-    store: History, noted: Iterable[Stored], against: About, since: int, before: int
+    store: History, noted: Iterable[Stored], against: RecordsAbout, since: int, before: int
 ) -> Iterator[Matter]:
     """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
     newest = {subject_of(asset): version for asset, version in store.newest_versions().items()}

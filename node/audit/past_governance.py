@@ -22,7 +22,7 @@ Find = Callable[[bytes], Stored | None]
 _SPIFFE = "spiffe://"
 
 
-class Past:
+class PastGovernance:
     """Answers about records of any time.
 
     Attributes:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters as found
 from comity.node.audit.bundling import Bundler
@@ -14,7 +14,7 @@ from comity.node.audit.completeness import derive
 from comity.node.audit.findings import Findings
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit
@@ -38,7 +38,9 @@ from comity.protocol.writing.spelling import asset_spelled
 class Writer:
     """Writes the files of a report into a folder."""
 
-    def __init__(self, folder: Path, audit: Audit, store: History, past: Past, bundler: Bundler) -> None:
+    def __init__(
+        self, folder: Path, audit: Audit, store: History, past: PastGovernance, bundler: Bundler
+    ) -> None:
         self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
         self.tally = Tally(audit.question)
         self._batch: list[tuple[Matter, list[Row], list[bytes]]] = []
@@ -48,7 +50,7 @@ class Writer:
         self._against = found.adverse(store)
         self._findings = Findings(past, self._against)
 
-    def write(self, noted: Iterable[Stored], told: Told, *, with_bundles: bool) -> None:
+    def write(self, noted: Iterable[Stored], told: OnProgress, *, with_bundles: bool) -> None:
         """Write the rows of the matters among some records, with their bundles and policies."""
         question, store = self.audit.question, self.store
         total = store.count("intent", question.since, question.before)
@@ -76,7 +78,7 @@ class Writer:
                 self._write_rules(records)
         self.audit.epochs = rules_by_epoch(self.past.epochs.values(), self.tally.epochs)
 
-    def conclude(self, told: Told) -> Verdict:
+    def conclude(self, told: OnProgress) -> Verdict:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
         verdict = derive(self.folder, self.audit, roots, rows_in(self.folder), told)

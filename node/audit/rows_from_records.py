@@ -15,12 +15,12 @@ import msgspec
 
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
-from comity.attestation.judgement.reviews import Counted
+from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
 from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.findings import Findings
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, Row, Texts
 from comity.node.client.look_forms import LOOKED
 from comity.node.messages.pooled import PADDED
@@ -59,7 +59,7 @@ class Matter:
     about: list[Stored]
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
-    def rows(self, past: Past, findings: Findings) -> list[Row]:
+    def rows(self, past: PastGovernance, findings: Findings) -> list[Row]:
         if self.root.header.kind == "intent":
             return list(Request(self, past, findings).rows())
         said = findings.behind([self.root], self.root.header.at)
@@ -77,7 +77,7 @@ class Matter:
         return [each for each in self.about if each.header.kind == "observation"]
 
     def add_findings(
-        self, row: Row, records: Iterable[Stored | None], at: int, past: Past, findings: Findings
+        self, row: Row, records: Iterable[Stored | None], at: int, past: PastGovernance, findings: Findings
     ) -> None:
         """Add what has been found about the records that a row rests on."""
         if found := findings.behind(records, at):
@@ -105,7 +105,7 @@ def _add_text(row: Row, *sentences: str) -> None:
     row.text = " ".join(dict.fromkeys(filter(None, (row.text, *sentences))))
 
 
-def _with_makers(past: Past, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
+def _with_makers(past: PastGovernance, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
     """Some versions, each with the credential under which it was made."""
     for made in versions:
         if made is not None and isinstance(made.body, Actuation):
@@ -116,14 +116,14 @@ def _is_approval(word: Stored) -> bool:
     return word.body.claim == "approval" and word.header.outcome == "approved"
 
 
-def _reason(decline: Stored, past: Past) -> str:
+def _reason(decline: Stored, past: PastGovernance) -> str:
     # People write anything as a reason, names too.
     why = decline.body.parameters.get("reason", "") if past.names else ""
     return f'Reason of {past.approver(decline)} at {date_of(decline.header.at)}: "{why}".' if why else ""
 
 
 def _classes(
-    past: Past, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
+    past: PastGovernance, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
     """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
     found = past.classes(epoch, asset, columns)
@@ -135,7 +135,7 @@ def _classes(
 class Request:
     """An intent, with its decisions, votes, answers of people and results."""
 
-    def __init__(self, matter: Matter, past: Past, findings: Findings) -> None:
+    def __init__(self, matter: Matter, past: PastGovernance, findings: Findings) -> None:
         self.matter, self.intent, self.past, self.findings = matter, matter.root, past, findings
         by_kind: dict[str, list[Stored]] = {}
         for record in sorted(matter.about, key=lambda record: (record.header.at, record.id)):
@@ -153,7 +153,7 @@ class Request:
             self._results.setdefault(record.body.asset, []).append(record)
         self._claims = {(each.id, c.index): c for each in by_kind.get("permit", ()) for c in each.body.claims}
         self._cast: dict[bytes, list[Stored]] = {}
-        self._code: dict[bytes, list[Counted]] = {}
+        self._code: dict[bytes, list[CountedStatements]] = {}
         self._holder = past.holder(self.intent.body.credential)
 
     def rows(self) -> Iterator[Row]:
@@ -448,7 +448,7 @@ class Request:
         return made
 
 
-def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
+def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
     said, header = matter.root, matter.root.header
     outcome, who = (

@@ -11,7 +11,7 @@ from typing import Final
 
 from comity.attestation.judgement.approvals import DECLINED
 from comity.node.audit.findings import Findings
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_order
 from comity.node.store.history import Stored
@@ -24,7 +24,7 @@ NOTE: Final = (
 )
 
 
-def rows_of(matter: Matter, past: Past, findings: Findings) -> list[Row]:
+def rows_of(matter: Matter, past: PastGovernance, findings: Findings) -> list[Row]:
     if matter.root.header.kind == "intent":
         return list(_FirstRequest(matter, past, findings).rows())
     row = copy_row(matter, past, _revocations(matter.root, matter))

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.coverage import Coverage, check_votes, uncovered
 from comity.node.audit.folder import ROOTS, Statement, sign
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.client import NodeError
 from comity.node.client.audit_forms import AuditClient, Checkpointed, VotesChecked
 from comity.node.coalition.founding import certificate_for
@@ -38,7 +38,7 @@ class Sources:
 
     hand: Hand
     store: History
-    past: Past
+    past: PastGovernance
     bundler: Bundler
     node: AuditClient
 
@@ -47,7 +47,7 @@ class Sources:
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
-    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, told: Told) -> None:
+    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, told: OnProgress) -> None:
         """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
         epochs = list(self.past.epochs.values())
@@ -144,5 +144,5 @@ def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
             node.fetch([each.hex() for each in ids])
 
     with history(hand.home.store_at(config.store), coalition) as store:
-        past = Past(store.find, config.member, now(), names=names)
+        past = PastGovernance(store.find, config.member, now(), names=names)
         yield Sources(hand, store, past, Bundler(store, past, fetch), node)

@@ -13,7 +13,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from comity.node.audit.findings import Findings
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.client.audit_mode import Observed
 from comity.node.facts.audit_mode import AuditMode, audit_modes
 from comity.node.store.history import Stored
@@ -80,7 +80,7 @@ def is_of_timeline(kind: str, subject: Sequence[bytes]) -> bool:
 
 
 def timeline_of(
-    records: Sequence[Stored], past: Past, since: int, before: int, arrivals: Mapping[str, Arrival]
+    records: Sequence[Stored], past: PastGovernance, since: int, before: int, arrivals: Mapping[str, Arrival]
 ) -> Timeline:
     """The timeline of a period.
 
@@ -135,7 +135,7 @@ def _event(record: Stored, what: str, text: str) -> Event:
     return Event(record.header.at, what, record.id.hex(), text)
 
 
-def is_control(record: Stored, past: Past) -> bool:
+def is_control(record: Stored, past: PastGovernance) -> bool:
     """Whether the node states a change of control in a record. A person or a partner cannot state one for it."""
     if record.header.kind != "observation" or record.member != past.member or record.authority is None:
         return False
@@ -235,7 +235,7 @@ def _assets(mode: AuditMode) -> str:
     return ", and for ".join(filter(None, (named, others if mode.others else "")))
 
 
-def _of_rules(records: Sequence[Stored], past: Past) -> Iterator[Event]:
+def _of_rules(records: Sequence[Stored], past: PastGovernance) -> Iterator[Event]:
     owners: dict[str, object] = {}
     for record in records:
         body = record.body
@@ -263,7 +263,7 @@ def _of_rules(records: Sequence[Stored], past: Past) -> Iterator[Event]:
                 yield _event(record, "rules", f"{version} changes the rules.")
 
 
-def _taken_back(records: Sequence[Stored], past: Past, since: int, before: int) -> Iterator[Event]:
+def _taken_back(records: Sequence[Stored], past: PastGovernance, since: int, before: int) -> Iterator[Event]:
     against: defaultdict[bytes, list[Stored]] = defaultdict(list)
     for record in records:
         if record.header.kind in TAKING_BACK and since <= record.header.at < before:

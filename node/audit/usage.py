@@ -11,7 +11,7 @@ import msgspec
 
 from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
 from comity.node.audit.matters import READ_MAX
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.sheets import MARK, line_of
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import History, Stored
@@ -72,7 +72,7 @@ class Dispute(msgspec.Struct):
     records: dict[str, str]
 
 
-def lines_of(store: History, past: Past, since: int, before: int) -> list[Line]:
+def lines_of(store: History, past: PastGovernance, since: int, before: int) -> list[Line]:
     """The versions of a period that a store holds, by member, credential and asset."""
     found: dict[tuple[str, str, str], Line] = {}
     for made in store.between("actuation", since, before):
@@ -117,7 +117,9 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
     return lines
 
 
-def disputes(store: History, past: Past, usage: Usage, lines: list[Line]) -> tuple[list[Dispute], int]:
+def disputes(
+    store: History, past: PastGovernance, usage: Usage, lines: list[Line]
+) -> tuple[list[Dispute], int]:
     """The lines that a store contradicts, and the number of versions of which it holds only the request."""
     own = {line.key(): line for line in lines_of(store, past, usage.since, usage.before)}
     stated, found, requested = {line.key(): line for line in lines}, list[Dispute](), 0

@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import Final, Generic, TypeVar, final
 
 from comity.node.clearance import table
-from comity.node.clearance.request import HeldPermit, Remedy, Request, U_co, Unmet, Use
+from comity.node.clearance.request import HeldPermit, Remedy, Request, U_co, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.worker import running_call
 from comity.node.facts.permit_use import unused_permit
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.writing.verified import VerifiedRecord
@@ -49,13 +49,13 @@ class Cleared(Generic[U_co]):
 class NotCleared(Refused):
     """The refusal for the first unmet condition. `unmet` has all of them."""
 
-    def __init__(self, unmet: Sequence[Unmet]) -> None:
+    def __init__(self, unmet: Sequence[UnmetCondition]) -> None:
         first = unmet[0]
         super().__init__(first.cause.code, first.cause.in_words(), first.status, first.hint)
         self.unmet = unmet
 
 
-def unmet_by(request: Request[Use]) -> Iterator[Unmet]:
+def unmet_by(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The conditions that a request does not meet, in the order of the table.
 
     Raises:
@@ -73,7 +73,7 @@ def clear(request: Request[U]) -> Cleared[U]:
     return Cleared(request, _SEAL)
 
 
-def why_not_read(core: CoalitionCore, made: Made) -> list[TermForm]:
+def why_not_read(core: CoalitionCore, made: VersionRecord) -> list[TermForm]:
     """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
     try:
         causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, made)]))]
@@ -82,7 +82,7 @@ def why_not_read(core: CoalitionCore, made: Made) -> list[TermForm]:
     return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
 
 
-def may_roll_back_to(core: CoalitionCore, earlier: Made) -> bool:
+def may_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
     return not any(unmet_by(Request("rollback", core, [(core, earlier)])))
 
 

@@ -11,16 +11,16 @@ from itertools import islice
 from typing import Literal
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
-from comity.attestation.machines.releasing import Lacking, recipients_waited_for
+from comity.attestation.machines.releasing import ReleaseNeeds, recipients_waited_for
 from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.request import Remedy, Request, Unmet
+from comity.node.clearance.request import Remedy, Request, UnmetCondition
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import named_here
 from comity.node.facts.results import (
     WAITING_MAX,
-    Made,
+    VersionRecord,
     is_copied,
     last_copied,
     merged,
@@ -32,18 +32,18 @@ from comity.node.store.rows import Head
 
 
 def copy_request(
-    core: CoalitionCore, made: Made, receiver: str, *, in_clear: bool = False
+    core: CoalitionCore, made: VersionRecord, receiver: str, *, in_clear: bool = False
 ) -> Request[Literal["copy"]]:
     return Request("copy", core, [(core, made)], receiver=receiver, in_clear=in_clear)
 
 
-def _ending(unmet: Sequence[Unmet]) -> Unmet | None:
+def _ending(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
     """The condition for which a version will never be copied. A decline comes first."""
     endings = (one for one in unmet if one.remedy is Remedy.NEW_VERSION)
     return min(endings, key=lambda one: one.cause.code != "copy_declined", default=None)
 
 
-def reason_of(unmet: Unmet) -> str:
+def reason_of(unmet: UnmetCondition) -> str:
     """An unmet condition, in words about the version."""
     if unmet.cause.code == OUT_OF_DATE:
         return OUT_OF_DATE_WORDS
@@ -52,12 +52,12 @@ def reason_of(unmet: Unmet) -> str:
     return f"it was found wrong ({unmet.cause.in_words()})"
 
 
-def _state_after(ending: Unmet) -> Literal["declined", "outdated"]:
+def _state_after(ending: UnmetCondition) -> Literal["declined", "outdated"]:
     return "declined" if ending.cause.code == "copy_declined" else "outdated"
 
 
 def copy_causes(
-    request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, has_copy: bool = False
+    request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[TermForm]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
     ((_, made),) = request.versions
@@ -84,13 +84,13 @@ class Result:
         last_approved: the newest version of the partition that was copied to this recipient.
     """
 
-    made: Made
+    made: VersionRecord
     to: str
     state: Literal["waiting", "approved", "copied", "declined", "outdated"]
-    lacks: Lacking
+    lacks: ReleaseNeeds
     causes: Sequence[TermForm] = ()
     reason: str = ""
-    last_approved: Made | None = None
+    last_approved: VersionRecord | None = None
 
 
 def all_results(core: CoalitionCore) -> Iterator[Result]:
@@ -101,18 +101,18 @@ def all_results(core: CoalitionCore) -> Iterator[Result]:
 
 def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
     """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
-    lasts: dict[str, Made | None] = {}
+    lasts: dict[str, VersionRecord | None] = {}
     for made in islice(versions_in(core, head), WAITING_MAX):
         for to in recipients_waited_for(core.holdings, made):
             if to not in lasts and (last := lasts.setdefault(to, last_copied(core, made, to))) is not None:
-                yield Result(last, to, "copied", Lacking(), last_approved=last)
+                yield Result(last, to, "copied", ReleaseNeeds(), last_approved=last)
             if (last := lasts[to]) is None or last.body.generation < made.body.generation:
                 yield _uncopied(core, made, to, last)
         if lasts and all(last and last.body.generation >= made.body.generation for last in lasts.values()):
             return
 
 
-def results_of(core: CoalitionCore, made: Made) -> list[Result]:
+def results_of(core: CoalitionCore, made: VersionRecord) -> list[Result]:
     """The result for each recipient of an own version.
 
     Raises:
@@ -125,14 +125,14 @@ def results_of(core: CoalitionCore, made: Made) -> list[Result]:
     return [result_of(core, made, to) for to in recipients]
 
 
-def result_of(core: CoalitionCore, made: Made, to: str) -> Result:
+def result_of(core: CoalitionCore, made: VersionRecord, to: str) -> Result:
     last = last_copied(core, made, to)
     if is_copied(core, made, to):
-        return Result(made, to, "copied", Lacking(), last_approved=last)
+        return Result(made, to, "copied", ReleaseNeeds(), last_approved=last)
     return _uncopied(core, made, to, last)
 
 
-def _uncopied(core: CoalitionCore, made: Made, to: str, last: Made | None) -> Result:
+def _uncopied(core: CoalitionCore, made: VersionRecord, to: str, last: VersionRecord | None) -> Result:
     request = copy_request(core, made, to)
     unmet = list(unmet_by(request))
     lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
@@ -142,7 +142,7 @@ def _uncopied(core: CoalitionCore, made: Made, to: str, last: Made | None) -> Re
     return Result(made, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
 
 
-def look_request(core: CoalitionCore, made: Made) -> Request[Literal["look"]]:
+def look_request(core: CoalitionCore, made: VersionRecord) -> Request[Literal["look"]]:
     """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
     requests = [
         Request("look", core, [(core, made)], receiver=result.to) for result in results_of(core, made)
@@ -150,7 +150,7 @@ def look_request(core: CoalitionCore, made: Made) -> Request[Literal["look"]]:
     return min(requests, key=lambda request: any(unmet_by(request)))
 
 
-def why_no_look(core: CoalitionCore, made: Made) -> str:
+def why_no_look(core: CoalitionCore, made: VersionRecord) -> str:
     """The reason why nobody may see the rows of a result now; empty if an approver may."""
     unmet = next(unmet_by(look_request(core, made)), None)
     return "" if unmet is None else reason_of(unmet)

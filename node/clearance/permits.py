@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from comity.attestation.judgement.tally import doubtful_voters, permit_problem
 from comity.attestation.machines.stricter_policies import owners_with_new_rules
-from comity.node.clearance.request import HeldPermit, Request, Unmet, Use
+from comity.node.clearance.request import HeldPermit, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
@@ -19,17 +19,17 @@ from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Actuation, Ask, Start, Vote
 
 
-def _lapsed(core: CoalitionCore, reason: str) -> Unmet:
-    return Unmet(TermForm("permit_expired", message=f"ask again: {reason}"), core)
+def _lapsed(core: CoalitionCore, reason: str) -> UnmetCondition:
+    return UnmetCondition(TermForm("permit_expired", message=f"ask again: {reason}"), core)
 
 
-def permit_is_not_expired(request: Request[Use]) -> Iterator[Unmet]:
+def permit_is_not_expired(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if core.clock.now() >= permit.body.expires:
             yield _lapsed(core, "the permit has expired")
 
 
-def work_may_go_on(request: Request[Use]) -> Iterator[Unmet]:
+def work_may_go_on(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The permit has not expired. Or work has begun under it and has no result yet, and its intent has not expired."""
     for held in request.permits:
         expires = held.intent.body.expires if _has_open_start(held) else held.permit.body.expires
@@ -43,20 +43,20 @@ def _has_open_start(held: HeldPermit) -> bool:
     return any(isinstance(record.body, Start) and record.id not in ended for record in work)
 
 
-def permit_is_of_this_epoch(request: Request[Use]) -> Iterator[Unmet]:
+def permit_is_of_this_epoch(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if permit.body.epoch != core.holdings.epoch.id:
             yield _lapsed(core, "members or rules have changed since the permit was given")
 
 
-def owners_have_the_same_rules(request: Request[Use]) -> Iterator[Unmet]:
+def owners_have_the_same_rules(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No owner of an input has published rules since the members were asked."""
     for core, intent, permit in request.permits:
         for owner in owners_with_new_rules(core.holdings, intent, permit):
             yield _lapsed(core, f"the rules of the owner {owner} have changed since the permit was given")
 
 
-def permit_has_its_certificate(request: Request[Use]) -> Iterator[Unmet]:
+def permit_has_its_certificate(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The votes carry the permit, and all records that it rests on are held. A reader could leave out a revoked one."""
     for core, intent, permit in request.permits:
         holdings = core.holdings
@@ -64,25 +64,25 @@ def permit_has_its_certificate(request: Request[Use]) -> Iterator[Unmet]:
         problem = permit_problem(permit, intent, votes, holdings.epoch)
         if problem is not None:
             text = f"the permit does not count: {cause_form(problem.cause).in_words()}"
-            yield Unmet(TermForm("key_refused", message=text), core)
+            yield UnmetCondition(TermForm("key_refused", message=text), core)
         ask = holdings.get(permit.body.ask, Ask)
         if ask is None or not all(map(holdings.get, ask.body.relied)):
-            yield Unmet(
+            yield UnmetCondition(
                 TermForm("key_refused", message="records on which the permit rests are missing"), core
             )
 
 
-def nothing_is_adverse(request: Request[Use]) -> Iterator[Unmet]:
+def nothing_is_adverse(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
     for core, intent, permit in request.permits:
         if is_spoken_against(core.holdings, intent, permit):
-            yield Unmet(
+            yield UnmetCondition(
                 TermForm("adverse_held", message="a record that came after the decision speaks against it"),
                 core,
             )
 
 
-def quorum_stands(request: Request[Use]) -> Iterator[Unmet]:
+def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The permit has its quorum without the members that are shown to have voted twice."""
     for core, _, permit in request.permits:
         holdings = core.holdings
@@ -90,16 +90,16 @@ def quorum_stands(request: Request[Use]) -> Iterator[Unmet]:
         voters = doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
         if voters:
             text = f"without {' and '.join(voters)}, shown to have voted twice, the permit has no quorum"
-            yield Unmet(
+            yield UnmetCondition(
                 TermForm("voted_twice", message=text), core, hint="ask again: the others' votes may suffice"
             )
 
 
-def named_lists_are_current(request: Request[Use]) -> Iterator[Unmet]:
+def named_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No list that the permit names is from before an unconfirmed restore, or from before audit mode."""
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
         try:
             require_lists(core, lists_named(core, obligations), intent.header.realm)
         except Refused as refusal:
-            yield Unmet.of(refusal)
+            yield UnmetCondition.of(refusal)

@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from comity.attestation.machines.pooling import is_withdrawn, offer_behind, question_behind
-from comity.attestation.machines.releasing import COPY_DECLINED, Lacking, answers, lacking, released
-from comity.node.clearance.request import Lack, Request, Unmet, Use
+from comity.attestation.machines.releasing import COPY_DECLINED, ReleaseNeeds, answers, lacking, released
+from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.vouching import owners_withdrawn
 from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import why_not_taken
-from comity.node.facts.results import Made, sharing, why_outdated, why_replaced
+from comity.node.facts.results import VersionRecord, sharing, why_outdated, why_replaced
 from comity.node.facts.unconfirmed_restore import approvers_waiting
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
@@ -24,12 +24,14 @@ from comity.node.messages.escaping import named
 from comity.protocol.pooling.records import is_answer
 
 
-def receiver_is_member(request: Request[Use]) -> Iterator[Unmet]:
+def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
     """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed."""
     for core, made in request.versions:
         asset, shared = made.body.asset, sharing(core, made, request.receiver)
         if len(shared) != 1:
-            yield Unmet(not_shared(asset, request.receiver, [one.name for one, _ in shared]), None, asset)
+            yield UnmetCondition(
+                not_shared(asset, request.receiver, [one.name for one, _ in shared]), None, asset
+            )
         for holder, _ in core.coalitions.versions_in(
             (made.member, asset, made.body.partition, made.body.generation)
         ):
@@ -38,19 +40,19 @@ def receiver_is_member(request: Request[Use]) -> Iterator[Unmet]:
                     f"the coalition {holder.name} has decided on {asset}, and has dismissed this organization"
                 )
                 leave = f"comity coalition leave --at-once --coalition {holder.coalition.hex()[:16]}"
-                yield Unmet(
+                yield UnmetCondition(
                     TermForm("member_left", message=text), None, asset, f"to go on without its rules: {leave}"
                 )
 
 
-def _lacked(request: Request[Use], part: Callable[[Lacking], Lacking]) -> Iterator[Unmet]:
+def _lacked(request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]) -> Iterator[UnmetCondition]:
     """The causes for one part of what a version lacks."""
     for core, made, reader, lacks in request.lacks:
         for cause in copy_lacks(made.body, reader, part(lacks), _name_for(request, core, made)):
-            yield Unmet(cause, core, made.body.asset)
+            yield UnmetCondition(cause, core, made.body.asset)
 
 
-def _name_for(request: Request[Use], core: CoalitionCore, made: Made) -> str:
+def _name_for(request: Request[Use], core: CoalitionCore, made: VersionRecord) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
     shared = [one for one, _ in sharing(core, made, request.receiver)]
     others = (holder for holder, _ in with_twins(core, made) if holder not in shared)
@@ -58,45 +60,49 @@ def _name_for(request: Request[Use], core: CoalitionCore, made: Made) -> str:
     return core.name if is_named else ""
 
 
-def a_release_covers_it(request: Request[Use]) -> Iterator[Unmet]:
-    return _lacked(request, lambda lacks: Lacking(withheld=lacks.withheld))
+def a_release_covers_it(request: Request[Use]) -> Iterator[UnmetCondition]:
+    return _lacked(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
 
 
-def asset_is_approved(request: Request[Use]) -> Iterator[Unmet]:
+def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The approvals that cover all versions of an asset are in force."""
 
-    def of_asset(lacks: Lacking) -> Lacking:
-        return Lacking(approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version))
+    def of_asset(lacks: ReleaseNeeds) -> ReleaseNeeds:
+        return ReleaseNeeds(
+            approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version)
+        )
 
     yield from _lacked(request, of_asset)
     for core, made, _, lacks in request.lacks:
         for cause in approvers_waiting(core, lacks.approvals):
-            yield Unmet(cause, None, made.body.asset)
+            yield UnmetCondition(cause, None, made.body.asset)
 
 
-def owners_agree(request: Request[Use]) -> Iterator[Unmet]:
-    return _lacked(request, lambda lacks: Lacking(owners=lacks.owners))
+def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
+    return _lacked(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
 
 
-def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[Unmet]:
+def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The owners behind a crossing into the receiver's coalition still agree to it."""
     for version in request.versions:
         for core, made in sharing(*version, request.receiver):
             for owner in owners_withdrawn(core, made, request.receiver):
                 # The owner may be a member of another coalition only, so a partner is not told.
-                yield Unmet(crossing_ended(made.body, request.receiver, owner), None, made.body.asset)
+                yield UnmetCondition(
+                    crossing_ended(made.body, request.receiver, owner), None, made.body.asset
+                )
 
 
-def answer_is_for_its_asker(request: Request[Use]) -> Iterator[Unmet]:
+def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
     """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
     for core, made in request.versions:
         if not is_answer(made.body.asset):
             continue
         if reason := _why_not_for(core, made, request.receiver) or why_outdated(core, made, request.receiver):
-            yield Unmet(TermForm("copy_outdated", message=reason), None, made.body.asset)
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, made.body.asset)
 
 
-def _why_not_for(core: CoalitionCore, answer: Made, receiver: str) -> str:
+def _why_not_for(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
     for holder, twin in with_twins(core, answer):
         question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
         if question is None or offer is None:
@@ -112,16 +118,16 @@ def _why_not_for(core: CoalitionCore, answer: Made, receiver: str) -> str:
 # Results
 
 
-def _of_version(lacks: Lacking) -> Lacking:
+def _of_version(lacks: ReleaseNeeds) -> ReleaseNeeds:
     unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
-    return Lacking(approvals=unapproved, each_version=lacks.each_version)
+    return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
 
 
-def result_is_approved(request: Request[Use]) -> Iterator[Unmet]:
+def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
     return _lacked(request, _of_version)
 
 
-def result_is_not_declined(request: Request[Use]) -> Iterator[Unmet]:
+def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, made, reader, lacks in request.lacks if request.results else ():
         for answer, classes in answers(core.holdings, governance_in(core), made, reader, core.clock.now()):
             if answer.body.claim != COPY_DECLINED:
@@ -130,31 +136,31 @@ def result_is_not_declined(request: Request[Use]) -> Iterator[Unmet]:
                 continue
             person = getattr(credential_of(core, answer), "subject", "")
             text = f"{person} has declined it: {named(str(answer.body.parameters.get('reason', '')))}"
-            yield Unmet(TermForm("copy_declined", message=text), core, made.body.asset)
+            yield UnmetCondition(TermForm("copy_declined", message=text), core, made.body.asset)
 
 
-def result_is_current(request: Request[Use]) -> Iterator[Unmet]:
+def result_is_current(request: Request[Use]) -> Iterator[UnmetCondition]:
     """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
     for core, made in request.results:
         reason = why_replaced(core, made, request.receiver) or why_outdated(core, made, request.receiver)
         if reason:
-            yield Unmet(TermForm("copy_outdated", message=reason), None, made.body.asset)
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, made.body.asset)
 
 
-def result_was_copied(request: Request[Use]) -> Iterator[Unmet]:
+def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The receiver got the result, under approvals that stood then and were not taken back."""
     for core, made in request.results:
         if not _times_copied(core, made, request.receiver):
             text = f"this version was not copied to {request.receiver}"
-            yield Unmet(TermForm("copy_not_approved", message=text), core, made.body.asset)
+            yield UnmetCondition(TermForm("copy_not_approved", message=text), core, made.body.asset)
     for lack in request.lacks if request.results else ():
         unapproved = _of_version(lack.lacking)
         if unapproved and not _was_approved(lack):
             for cause in copy_lacks(lack.made.body, lack.reader, unapproved):
-                yield Unmet(cause, lack.core, lack.made.body.asset)
+                yield UnmetCondition(cause, lack.core, lack.made.body.asset)
 
 
-def _times_copied(core: CoalitionCore, made: Made, receiver: str) -> list[int]:
+def _times_copied(core: CoalitionCore, made: VersionRecord, receiver: str) -> list[int]:
     copies = (
         holder.holdings.get(released(holder.holdings, twin, receiver))
         for holder, twin in with_twins(core, made)
@@ -162,7 +168,7 @@ def _times_copied(core: CoalitionCore, made: Made, receiver: str) -> list[int]:
     return [copy.header.at for copy in copies if copy is not None]
 
 
-def _was_approved(lack: Lack) -> bool:
+def _was_approved(lack: MissingReleases) -> bool:
     core, made, reader, _ = lack
     times = _times_copied(core, made, reader)
     return any(not _of_version(lacking(core.holdings, governance_in(core), made, reader, at)) for at in times)

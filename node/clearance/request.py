@@ -9,12 +9,12 @@ from functools import cached_property
 from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from comity.attestation.authority.findings import Finding
-from comity.attestation.machines.releasing import Lacking
+from comity.attestation.machines.releasing import ReleaseNeeds
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
-from comity.node.facts.results import Made, is_result, lacking_for, merged
+from comity.node.facts.results import VersionRecord, is_result, lacking_for, merged
 from comity.node.facts.versions import findings_against, with_twins
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.writing.verified import VerifiedRecord
@@ -24,7 +24,7 @@ Use: TypeAlias = Literal[
     "look", "extract", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=Use, covariant=True)
-HeldVersion: TypeAlias = tuple[CoalitionCore, Made]
+HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
 """The record of a version, with its coalition."""
 
 
@@ -36,11 +36,11 @@ class HeldPermit(NamedTuple):
 
 def permits_of(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
     """The permits of an own step, in all of its coalitions."""
-    pursuits = ((holder, holder.requester.pursuit(own)) for holder, own in together(core, intent))
+    tracked_intents = ((holder, holder.requester.tracked(own)) for holder, own in together(core, intent))
     return [
-        HeldPermit(holder, pursuit.intent, pursuit.standing_permit)
-        for holder, pursuit in pursuits
-        if pursuit is not None and pursuit.standing_permit is not None
+        HeldPermit(holder, tracked.intent, tracked.standing_permit)
+        for holder, tracked in tracked_intents
+        if tracked is not None and tracked.standing_permit is not None
     ]
 
 
@@ -54,7 +54,7 @@ class Remedy(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Unmet:
+class UnmetCondition:
     """A condition that a request does not meet.
 
     Attributes:
@@ -71,17 +71,17 @@ class Unmet:
     remedy: Remedy = Remedy.OPERATOR
 
     @classmethod
-    def of(cls, refusal: Refused, asset: str = "") -> Unmet:
+    def of(cls, refusal: Refused, asset: str = "") -> UnmetCondition:
         return cls(TermForm(refusal.code, message=refusal.message), None, asset, refusal.hint, refusal.status)
 
 
-class Lack(NamedTuple):
+class MissingReleases(NamedTuple):
     """The releases and agreements that one record of a version lacks for one reader."""
 
     core: CoalitionCore
-    made: Made
+    made: VersionRecord
     reader: str
-    lacking: Lacking
+    lacking: ReleaseNeeds
 
 
 @dataclass(frozen=True)
@@ -118,14 +118,14 @@ class Request(Generic[U_co]):
         return [version for version in self.versions if is_result(*version, self.receiver)]
 
     @cached_property
-    def lacks(self) -> list[Lack]:
+    def lacks(self) -> list[MissingReleases]:
         return [lack for version in self.versions for lack in self._lacks_of(version)]
 
-    def _lacks_of(self, version: HeldVersion) -> Iterator[Lack]:
+    def _lacks_of(self, version: HeldVersion) -> Iterator[MissingReleases]:
         is_one_approval = is_result(*version, self.receiver)
         for core, made in with_twins(*version):
             by_reader = lacking_for(core, made, self.receiver)
             if is_one_approval:
                 # One approval of a version serves all readers of a shared location.
                 by_reader = {self.receiver: merged(by_reader.values())}
-            yield from (Lack(core, made, reader, lacking) for reader, lacking in by_reader.items())
+            yield from (MissingReleases(core, made, reader, lacking) for reader, lacking in by_reader.items())

@@ -25,14 +25,14 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias, get_args
 
 from comity.node.clearance import permits, receivers, versions
-from comity.node.clearance.request import Remedy, Request, Unmet, Use
+from comity.node.clearance.request import Remedy, Request, UnmetCondition, Use
 
 Exempt: TypeAlias = Mapping[Use, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    condition: Callable[[Request[Use]], Iterable[Unmet]]
+    condition: Callable[[Request[Use]], Iterable[UnmetCondition]]
     remedy: Remedy
     exempt: Exempt
 

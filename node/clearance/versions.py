@@ -7,13 +7,13 @@ from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
 from comity.attestation.machines.stricter_policies import would_withhold
-from comity.node.clearance.request import Request, Unmet, Use
+from comity.node.clearance.request import Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import must_be_sealed
 from comity.node.facts.unconfirmed_restore import waiting
 from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
@@ -23,55 +23,55 @@ from comity.protocol.bodies.execution import Intent
 _CHECK_FAILED: Final = "observation_failed"
 
 
-def node_may_sign(request: Request[Use]) -> Iterator[Unmet]:
+def node_may_sign(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The node's disk was not set back."""
     try:
         request.core.require_signing()
     except Refused as refusal:
-        yield Unmet.of(refusal)
+        yield UnmetCondition.of(refusal)
 
 
-def coalitions_are_open(request: Request[Use]) -> Iterator[Unmet]:
+def coalitions_are_open(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No coalition that may have a record of a version is damaged or out."""
     try:
         request.core.coalitions.require_open(made.body.asset for _, made in request.versions)
     except Refused as refusal:
-        yield Unmet.of(refusal)
+        yield UnmetCondition.of(refusal)
 
 
-def lineage_holds(request: Request[Use]) -> Iterator[Unmet]:
+def lineage_holds(request: Request[Use]) -> Iterator[UnmetCondition]:
     """A version was promoted under a permit that a stranger can verify."""
     for (core, made), finding in certificate_problems(request.versions):
-        yield Unmet(cause_form(finding.cause), core, made.body.asset)
+        yield UnmetCondition(cause_form(finding.cause), core, made.body.asset)
 
 
-def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[Unmet]:
+def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[UnmetCondition]:
     for (core, made), finding in request.findings:
         if is_meant(finding.cause.code):
-            yield Unmet(cause_form(finding.cause), core, made.body.asset)
+            yield UnmetCondition(cause_form(finding.cause), core, made.body.asset)
 
 
-def is_not_out_of_date(request: Request[Use]) -> Iterator[Unmet]:
+def is_not_out_of_date(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No withdrawal has reached a version."""
     return _reported(request, lambda code: code == OUT_OF_DATE)
 
 
-def is_not_invalidated(request: Request[Use]) -> Iterator[Unmet]:
+def is_not_invalidated(request: Request[Use]) -> Iterator[UnmetCondition]:
     return _reported(request, lambda code: code not in (OUT_OF_DATE, _CHECK_FAILED))
 
 
-def no_check_has_failed(request: Request[Use]) -> Iterator[Unmet]:
+def no_check_has_failed(request: Request[Use]) -> Iterator[UnmetCondition]:
     return _reported(request, lambda code: code == _CHECK_FAILED)
 
 
-def rules_withhold_no_more(request: Request[Use]) -> Iterator[Unmet]:
+def rules_withhold_no_more(request: Request[Use]) -> Iterator[UnmetCondition]:
     """Today's policies and owners' rules would not drop, replace or filter more of a version, or refuse it."""
     for core, made in request.records:
         if reason := why_stricter(core, made):
-            yield Unmet(TermForm("copy_outdated", message=reason), core, made.body.asset)
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), core, made.body.asset)
 
 
-def no_coalition_is_skipped(request: Request[Use]) -> Iterator[Unmet]:
+def no_coalition_is_skipped(request: Request[Use]) -> Iterator[UnmetCondition]:
     """A coalition that governs an asset has a record of the version, or has no reason to hold it back."""
     for core, made in request.versions:
         deciding = {holder.coalition for holder, _ in with_twins(core, made)}
@@ -79,10 +79,10 @@ def no_coalition_is_skipped(request: Request[Use]) -> Iterator[Unmet]:
             if other.coalition in deciding:
                 continue
             if reason := _why_needed(other, core, made):
-                yield Unmet(TermForm("copy_outdated", message=reason), other, made.body.asset)
+                yield UnmetCondition(TermForm("copy_outdated", message=reason), other, made.body.asset)
 
 
-def _why_needed(other: CoalitionCore, core: CoalitionCore, made: Made) -> str:
+def _why_needed(other: CoalitionCore, core: CoalitionCore, made: VersionRecord) -> str:
     """Why a version of one coalition needs the decision of another one, which has no record of it."""
     if not governs(other, made.body.asset):
         return ""
@@ -98,16 +98,16 @@ def _why_needed(other: CoalitionCore, core: CoalitionCore, made: Made) -> str:
     return reason if would_withhold(other.holdings, governance_in(other), made, intent) else ""
 
 
-def applied_lists_are_current(request: Request[Use]) -> Iterator[Unmet]:
+def applied_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No list that has filtered a version is from before an unconfirmed restore, or from before audit mode."""
     for core, made in request.versions:
         try:
             require_lists_of_version(core, (twin for _, twin in with_twins(core, made)), made.header.realm)
         except Refused as refusal:
-            yield Unmet.of(refusal, made.body.asset)
+            yield UnmetCondition.of(refusal, made.body.asset)
 
 
-def restore_is_confirmed(request: Request[Use]) -> Iterator[Unmet]:
+def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No version is from before an unconfirmed restore, in a coalition in which no partner keeps the lost records."""
     restore = request.core.restored.unconfirmed()
     if restore is None:
@@ -115,12 +115,12 @@ def restore_is_confirmed(request: Request[Use]) -> Iterator[Unmet]:
     for core, made in request.records:
         if core.is_alone and not restore.predates(made.record):
             doubt = f"{core.name} may have changed its rules since, or invalidated this version"
-            yield Unmet.of(waiting(core, doubt, "materialize the asset again"), made.body.asset)
+            yield UnmetCondition.of(waiting(core, doubt, "materialize the asset again"), made.body.asset)
 
 
-def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[Unmet]:
+def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, made in request.versions if request.in_clear else ():
         if must_be_sealed(core, made):
             asset = made.body.asset
             text = f"policy seals {asset}, and this version is in clear: run `comity key seal` on its store"
-            yield Unmet(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)
+            yield UnmetCondition(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)

@@ -29,7 +29,7 @@ class UndecidedError(Refused, ConfigError):
 
 
 @dataclass(frozen=True, slots=True)
-class Belonging:
+class HomeCoalition:
     """One coalition of a home. `coalition` is its id in hex."""
 
     name: str
@@ -37,12 +37,12 @@ class Belonging:
     part: Part = "member"
 
 
-def present(coalitions: Sequence[Belonging]) -> list[Belonging]:
+def present(coalitions: Sequence[HomeCoalition]) -> list[HomeCoalition]:
     """The coalitions that the organization takes part in, or else all."""
     return [each for each in coalitions if each.part == "member"] or list(coalitions)
 
 
-def chosen(coalitions: Sequence[Belonging], named: str = "") -> Belonging:
+def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalition:
     """The coalition with a name or an id, or the only one if none is named.
 
     Raises:
@@ -68,12 +68,12 @@ def chosen(coalitions: Sequence[Belonging], named: str = "") -> Belonging:
     return first
 
 
-def label(one: Belonging, coalitions: Sequence[Belonging]) -> str:
+def label(one: HomeCoalition, coalitions: Sequence[HomeCoalition]) -> str:
     """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
     alike = present([each for each in coalitions if each.name == one.name])
     return one.name if alike == [one] else one.coalition[:16]
 
 
-def listed(coalitions: Sequence[Belonging]) -> str:
+def listed(coalitions: Sequence[HomeCoalition]) -> str:
     words = ((each.name, label(each, coalitions)) for each in coalitions)
     return first_of([name if name == word else f"{word} ({name})" for name, word in words])

@@ -21,7 +21,7 @@ from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAMESPACES_PER_MEMBER_MAX
 from comity.protocol.writing.identifiers import MemberId, SpiffeId, member_of
-from comity.protocol.writing.toml_document import CARD, TomlDocument, Written, parse_toml
+from comity.protocol.writing.toml_document import CARD, TomlDocument, TomlFormat, parse_toml
 from comity.protocol.writing.toml_values import DIGEST, KEY, digest_of, key_of, literal
 
 CARD_BYTES_MAX: Final = 16_384
@@ -30,7 +30,7 @@ _HEADING: Final = """\
 # The public card of a Comity node. It holds no secret: give it to whoever drafts the coalition.
 # `comity node start --address HOST:PORT` changes the addresses.
 """
-_KEY: Final = Written(f"an admissible key: {KEY}", key_of)
+_KEY: Final = TomlFormat(f"an admissible key: {KEY}", key_of)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +45,15 @@ class Card:
         addresses: multiaddresses at which others reach the node. Empty if the node only dials others.
     """
 
-    member: Annotated[MemberId, Written("a domain in lower case")]
+    member: Annotated[MemberId, TomlFormat("a domain in lower case")]
     namespaces: Annotated[
-        tuple[MemberId, ...], Written(f"a list of 1 to {NAMESPACES_PER_MEMBER_MAX} domains in lower case")
+        tuple[MemberId, ...], TomlFormat(f"a list of 1 to {NAMESPACES_PER_MEMBER_MAX} domains in lower case")
     ]
     organization_key: Annotated[PublicKey, _KEY]
-    node: Annotated[SpiffeId, Written("a SPIFFE id under the member")]
+    node: Annotated[SpiffeId, TomlFormat("a SPIFFE id under the member")]
     node_key: Annotated[PublicKey, _KEY]
-    transport_key: Annotated[bytes, Written(DIGEST, digest_of)]
-    addresses: Annotated[tuple[str, ...], Written(ADDRESSES, dial_addresses)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
 
     def entry(self) -> MemberEntry:
         node = NodeEntry(self.node, self.node_key, self.transport_key, self.addresses)

@@ -54,7 +54,7 @@ from comity.protocol.writing.toml_document import (
     Key,
     MisfitError,
     TomlDocument,
-    Written,
+    TomlFormat,
     parse_toml,
 )
 from comity.protocol.writing.toml_values import (
@@ -102,19 +102,19 @@ class NodeEntry:
     `addresses` are multiaddresses; a node without one only dials out.
     """
 
-    node: Annotated[SpiffeId, Written("a SPIFFE id")]
-    key: Annotated[PublicKey, Written(KEY, key_of)]
-    transport_key: Annotated[bytes, Written(DIGEST, digest_of)]
-    addresses: Annotated[tuple[str, ...], Written(ADDRESSES, dial_addresses)]
+    node: Annotated[SpiffeId, TomlFormat("a SPIFFE id")]
+    key: Annotated[PublicKey, TomlFormat(KEY, key_of)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
 
 
 @dataclass(frozen=True, slots=True)
 class MemberEntry:
     """An organization: what an epoch says of it, and its nodes."""
 
-    id: Annotated[MemberId, Written("a domain in lower case")]
-    keys: Annotated[tuple[PublicKey, ...], Written(f"a list of keys, each {KEY}", _listed(key_of))]
-    namespaces: Annotated[tuple[MemberId, ...], Written("a list of domains in lower case")]
+    id: Annotated[MemberId, TomlFormat("a domain in lower case")]
+    keys: Annotated[tuple[PublicKey, ...], TomlFormat(f"a list of keys, each {KEY}", _listed(key_of))]
+    namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of domains in lower case")]
     nodes: tuple[NodeEntry, ...] = ()
 
     def member(self) -> Member:
@@ -200,18 +200,18 @@ class CoalitionFile:
         return roots_at(self.epochs, last if number is None else number)
 
 
-_DIGEST: Final = Field(Annotated[bytes, Written(DIGEST, digest_of)])
+_DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, digest_of)])
 _RECORD: Final = "a signed record in base64"
 _RECORDS: Final = Field(
-    Annotated[tuple[SignedRecord, ...], Written(f"a list, each {_RECORD}", _listed(_record))]
+    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _listed(_record))]
 )
 _FORM: Final = {
-    "name": Field(Annotated[str, Written("text")], required=True),
-    "made": Field(Annotated[int, Written(DATE, seconds_of)], required=True),
+    "name": Field(Annotated[str, TomlFormat("text")], required=True),
+    "made": Field(Annotated[int, TomlFormat(DATE, seconds_of)], required=True),
     "coalition": _DIGEST,
-    "epoch_number": Field(Annotated[Natural, Written("an integer")]),
+    "epoch_number": Field(Annotated[Natural, TomlFormat("an integer")]),
     "epoch": _DIGEST,
-    "draft": Field(Annotated[SignedRecord, Written(_RECORD, _record)]),
+    "draft": Field(Annotated[SignedRecord, TomlFormat(_RECORD, _record)]),
     "members": Field(tuple[MemberEntry, ...]),
     "records": Field({kind.name: _RECORDS for kind in KINDS.values() if kind.log == "governance"}),
 }

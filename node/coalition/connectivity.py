@@ -19,7 +19,7 @@ ADD_ADDRESS: Final = "comity node start --address HOST:PORT"
 
 
 @dataclass(frozen=True, slots=True)
-class Meeting:
+class MemberConnectivity:
     """How the members of a coalition reach each other.
 
     Attributes:
@@ -40,12 +40,12 @@ class Meeting:
 
 def meeting(
     members: AbstractSet[str], dialable: AbstractSet[str], earlier: AbstractSet[str] = frozenset()
-) -> Meeting:
+) -> MemberConnectivity:
     """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
     dialable = dialable & members
     pairs = tuple(combinations(sorted(members - dialable), 2))
     apart = tuple(pair for pair in pairs if dialable <= earlier or not earlier.isdisjoint(pair))
-    return Meeting(apart, min(dialable) if len(dialable) == 1 and apart != pairs else "")
+    return MemberConnectivity(apart, min(dialable) if len(dialable) == 1 and apart != pairs else "")
 
 
 def with_address(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:

@@ -69,7 +69,7 @@ def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
     )
 
 
-class ReachKeeper:
+class CoveredAssetsKeeper:
     """Keeps the note of an open coalition up to date. It runs in the worker's thread."""
 
     def __init__(self, home: Home) -> None:

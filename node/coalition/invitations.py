@@ -60,7 +60,7 @@ class _Receiving(Transport, Receiver, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Hosting:
+class InvitingCoalition:
     """The parts of a node in one coalition. `addresses` returns those of all nodes, by name."""
 
     service: Service
@@ -73,7 +73,7 @@ class Invitations:
     """The invitations of one node. `hostings` are by the id of the coalition, in hex."""
 
     home: Home
-    hostings: Mapping[str, Hosting]
+    hostings: Mapping[str, InvitingCoalition]
     nursery: trio.Nursery
     _served: dict[bytes, tuple[str | None, trio.CancelScope]] = field(
         default_factory=dict[bytes, tuple[str | None, trio.CancelScope]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from comity.node.client.coalition_choice import COALITIONS_MAX, Belonging, Part, chosen, present
+from comity.node.client.coalition_choice import COALITIONS_MAX, HomeCoalition, Part, chosen, present
 from comity.node.client.problems import Refused
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.covered_asset_notes import noted, reach_of
@@ -20,7 +20,7 @@ class Membership:
 
     home: Home
     file: CoalitionFile
-    belonging: Belonging
+    belonging: HomeCoalition
 
 
 def memberships(home: Home) -> list[Membership]:
@@ -41,7 +41,7 @@ def memberships(home: Home) -> list[Membership]:
             part = "succeeded"
         elif place.left.exists() or member not in file.in_force:
             part = "left"
-        found.append(Membership(place, file, Belonging(file.name, (file.coalition or b"").hex(), part)))
+        found.append(Membership(place, file, HomeCoalition(file.name, (file.coalition or b"").hex(), part)))
     return found
 
 
@@ -67,7 +67,7 @@ def problems(home: Home) -> dict[Home, tuple[str, str]]:
     return found | {each: (reach_of(each).name, str(error)) for each, error in unreadable(home).items()}
 
 
-def belongings(home: Home) -> dict[Home, Belonging]:
+def belongings(home: Home) -> dict[Home, HomeCoalition]:
     """All coalitions of a home. One whose file cannot be read has the name in its note.
 
     Raises:
@@ -77,7 +77,9 @@ def belongings(home: Home) -> dict[Home, Belonging]:
     for place in home.places():
         if place not in found:
             reach = reach_of(place)
-            found[place] = Belonging(reach.name, reach.coalition, "left" if place.left.exists() else "member")
+            found[place] = HomeCoalition(
+                reach.name, reach.coalition, "left" if place.left.exists() else "member"
+            )
     return found
 
 

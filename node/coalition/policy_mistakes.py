@@ -32,7 +32,7 @@ _NEAR: Final = 0.8
 
 
 @dataclass(frozen=True, slots=True)
-class Foreseen:
+class AssetForecast:
     """An asset that has a version: the columns of that version and of its inputs, and its permit under a draft."""
 
     asset: str
@@ -101,7 +101,9 @@ def _differ_in_a_mark(name: str, other: str) -> bool:
     return re.findall("[a-z]{3,}", name) == re.findall("[a-z]{3,}", other)
 
 
-def check_lines(source: PolicySource, foresee: Callable[[AssetRule], Sequence[Foreseen]]) -> Iterator[str]:
+def check_lines(
+    source: PolicySource, foresee: Callable[[AssetRule], Sequence[AssetForecast]]
+) -> Iterator[str]:
     """Yield a sentence for each column that may be misspelled.
 
     Raises:
@@ -154,7 +156,7 @@ def _require_classes_apply(source: PolicySource) -> None:
 
 
 def _require_kept(
-    source: PolicySource, line: Line, assets: Sequence[Foreseen], dropped_in: Callable[[int], set[str]]
+    source: PolicySource, line: Line, assets: Sequence[AssetForecast], dropped_in: Callable[[int], set[str]]
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
     policy, entry = source.policy, source.policy.assets[line.position]
@@ -181,7 +183,7 @@ def _require_kept(
 
 
 def _columns_to_write(
-    source: PolicySource, line: Line, assets: Sequence[Foreseen], replaced: Sequence[str]
+    source: PolicySource, line: Line, assets: Sequence[AssetForecast], replaced: Sequence[str]
 ) -> str:
     """Propose the `columns` of an entry: those of its lines, and those that its versions have and may keep."""
     beside = (other for other in source.lines if other.position == line.position and other.verb != "drop")
@@ -209,10 +211,10 @@ def _columns_to_write(
     )
 
 
-def _matching(asset: Foreseen, name: str) -> list[str]:
+def _matching(asset: AssetForecast, name: str) -> list[str]:
     return [column for column in asset.columns if key_in_policy(name) in keys_of_name(column_spelled(column))]
 
 
-def _drops(asset: Foreseen, name: str) -> bool:
+def _drops(asset: AssetForecast, name: str) -> bool:
     names = _matching(asset, name)
     return bool(asset.permitted.withheld_keys) and asset.permitted.allowed(names) != names

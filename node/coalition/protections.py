@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.policy.domains import Text
+from comity.attestation.policy.domains import TextDomain
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
-from comity.attestation.policy.rules import ACTIONS, Written, examine
+from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
 from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.problems import first_of
@@ -33,13 +33,13 @@ _THRESHOLDS: Final = ("rows", "least")
 
 
 @lru_cache(maxsize=8)
-def _forbids_in(text: str) -> list[tuple[Written, list[Glob]]]:
+def _forbids_in(text: str) -> list[tuple[ParsedRule, list[Glob]]]:
     """The `forbid` rules, each with patterns that the asset's name has to match. These rule out most assets quickly."""
     rules = (written for written in examine(text).written if written.rule.effect == "forbid")
     return [(written, list(_patterns_of(written))) for written in rules]
 
 
-def _patterns_of(written: Written) -> Iterator[Glob]:
+def _patterns_of(written: ParsedRule) -> Iterator[Glob]:
     for body in (clause["body"] for clause in written.policy["conditions"] if clause["kind"] == "when"):
         first = body
         while "&&" in first:
@@ -97,13 +97,16 @@ class Protections:
                 result._add(written, premises[action], asset, classes)
         return result
 
-    def _add(self, written: Written, premises: Premises, asset: str, classes: Sequence[str]) -> None:
-        known = {"name": Text("asset", only=frozenset([asset])), "column_class": Text("column class")}
+    def _add(self, written: ParsedRule, premises: Premises, asset: str, classes: Sequence[str]) -> None:
+        known = {
+            "name": TextDomain("asset", only=frozenset([asset])),
+            "column_class": TextDomain("column class"),
+        }
         state, effects = {**premises.states[1], **known}, written.rule.effects
         if not possible_from(state, premises, written.policy):
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
-            state["column_class"] = Text("column class", only=frozenset([name]))
+            state["column_class"] = TextDomain("column class", only=frozenset([name]))
             if not possible_from(state, premises, written.policy):
                 continue
             self.rules_on[name].add(written.rule.id)
@@ -298,7 +301,7 @@ class Comparison:
         return list(dict.fromkeys(phrases))
 
 
-def _covers(old: Written, new: Written, action: str) -> bool:
+def _covers(old: ParsedRule, new: ParsedRule, action: str) -> bool:
     """Whether a `permit` surely allows all requests of an action that another one allows."""
     if action not in old.rule.actions:
         return False

@@ -14,7 +14,7 @@ import msgspec
 from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
-from comity.attestation.policy.rules import Written, examine
+from comity.attestation.policy.rules import ParsedRule, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
@@ -224,7 +224,7 @@ def _recognition(entry: Recognition) -> Plain:
     }
 
 
-def _rule(written: Written, sentences: Mapping[str, str]) -> Plain:
+def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> Plain:
     rule, effects = written.rule, written.rule.effects
     return {
         "id": rule.id,

@@ -24,7 +24,7 @@ _WITH_RULES: Final = kinds_with("has_rules")
 
 
 @dataclass(frozen=True, slots=True)
-class Brought:
+class RequestWithRecords:
     """A request that brings records, to be admitted a few at a time before it is answered.
 
     Attributes:

@@ -14,7 +14,7 @@ from typing import Generic, Self, TypeVar
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
 from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
-from comity.node.client.coalition_choice import Belonging, Part
+from comity.node.client.coalition_choice import HomeCoalition, Part
 from comity.node.client.problems import Refused
 from comity.node.clock import Clock
 from comity.node.core.batches import in_frames
@@ -22,7 +22,7 @@ from comity.node.core.covered_assets import Reach
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import Outgoing, OutgoingOffer
 from comity.node.core.own_log import OwnLog
-from comity.node.core.versions_to_recheck import Unsettled
+from comity.node.core.versions_to_recheck import VersionsToRecheck
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import launch_subject, slot_subject
@@ -68,7 +68,7 @@ class BaseCore(ABC):
         self.has_left: Callable[[], bool] = bool
         """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.outbox: list[Outgoing] = []
-        self.unsettled = Unsettled()
+        self.unsettled = VersionsToRecheck()
         self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
         self.holdings.holder = identity.member
         for number, record in enumerate(epochs):
@@ -234,8 +234,8 @@ class Coalitions(Generic[C]):
         known = {domain for core in self._cores for domain in core.holdings.domains}
         return known.union(*(each.domains for each in self.out))
 
-    def belonging(self, core: C) -> Belonging:
-        return Belonging(core.name, core.coalition.hex(), self.part_in(core))
+    def belonging(self, core: C) -> HomeCoalition:
+        return HomeCoalition(core.name, core.coalition.hex(), self.part_in(core))
 
     def holder(self, record: bytes, otherwise: C) -> C:
         """The core that holds a record."""

@@ -22,16 +22,16 @@ from comity.attestation.machines.pending_intent import UNDECIDED, WAITING
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
     AskAgain,
-    Declined,
     Effect,
     Event,
     IntentFiled,
     NewsArrived,
     SendAsk,
-    Settled,
+    StandingChanged,
     StoreOwn,
     TimePassed,
     VoteArrived,
+    VoterAbstained,
     WakeAt,
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
@@ -47,21 +47,21 @@ from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
 from comity.node.core.invalidation import aftermath_to_publish
-from comity.node.core.next_epoch import Choosing
+from comity.node.core.next_epoch import EpochChooser
 from comity.node.core.outgoing import (
-    Changed,
     GovernanceChanged,
+    IntentChanged,
     Outgoing,
     OutgoingAsk,
     VouchersWanted,
     Wake,
     news_of,
 )
-from comity.node.core.past_intents import UNDER_WAY_MAX, past_intents, past_pursuit
-from comity.node.core.pending_approvals import AskedOfPeople
-from comity.node.core.restored_credentials import Restored
+from comity.node.core.past_intents import UNDER_WAY_MAX, past_intent, past_intents
+from comity.node.core.pending_approvals import PendingApprovals
+from comity.node.core.restored_credentials import RestoreState
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
-from comity.node.core.vouching import Carried, file_carried, offer_vouchers, read_vouchers
+from comity.node.core.vouching import VoucherState, file_carried, offer_vouchers, read_vouchers
 from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject
@@ -148,9 +148,9 @@ class CoalitionCore(BaseCore):
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
         self.challenges = RecentChallenges()
-        self.carried = Carried()
+        self.carried = VoucherState()
         self.waited: frozenset[bytes] = frozenset()
-        self._asked_of_people: AskedOfPeople | None = None
+        self._asked_of_people: PendingApprovals | None = None
         self._untold = False
         self._standings: Counter[str] | None = None
         self._lets_go_at = 0.0
@@ -159,10 +159,10 @@ class CoalitionCore(BaseCore):
         self._verified = VerifiedFeed(store, self.coalition, author)
         self._read_governance()
         read_vouchers(self)
-        self.choosing = Choosing(self)
-        self.restored = Restored(self)
+        self.choosing = EpochChooser(self)
+        self.restored = RestoreState(self)
         self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
-        load = partial(past_pursuit, store, self.holdings, author)
+        load = partial(past_intent, store, self.holdings, author)
         self.requester = Requester(author, self.holdings, clock.started, load)
 
     def _read_governance(self) -> None:
@@ -194,10 +194,10 @@ class CoalitionCore(BaseCore):
         self.store.maintain()
 
     @property
-    def asked_of_people(self) -> AskedOfPeople:
+    def asked_of_people(self) -> PendingApprovals:
         """Partners' intents that may wait for an approval by this organization's people. Read on first use."""
         if self._asked_of_people is None:
-            self._asked_of_people = AskedOfPeople(self)
+            self._asked_of_people = PendingApprovals(self)
         return self._asked_of_people
 
     def _note(self, records: Iterable[AnyRecord]) -> None:
@@ -252,7 +252,7 @@ class CoalitionCore(BaseCore):
             if isinstance(said, SignedRecord):
                 self.request(VoteArrived(asked.ask.id, said))
             elif isinstance(said, DeclineFrame):
-                self.request(Declined(self.identity.member, asked.ask.id, said.code, said.missing))
+                self.request(VoterAbstained(self.identity.member, asked.ask.id, said.code, said.missing))
 
     def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
         """Judge an ask. The vote and the records that it rests on are stored before the vote is returned."""
@@ -293,14 +293,14 @@ class CoalitionCore(BaseCore):
             answer = decode_answer(payload)
             vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
         except DecodeError:
-            self.request(Declined(member, ask, "answer_unreadable"))
+            self.request(VoterAbstained(member, ask, "answer_unreadable"))
             return
         if vote is not None and vote.header.kind == "vote":
             self.request(VoteArrived(ask, vote))
         elif isinstance(answer, DeclineFrame):
-            self.request(Declined(member, ask, answer.code, answer.missing))
+            self.request(VoterAbstained(member, ask, answer.code, answer.missing))
         else:
-            self.request(Declined(member, ask, "answer_unreadable"))
+            self.request(VoterAbstained(member, ask, "answer_unreadable"))
 
     def open_page(self, payload: bytes) -> PageFrame:
         """Read one page of a peer's governance records and take its epochs.
@@ -506,8 +506,8 @@ class CoalitionCore(BaseCore):
 
     def _tell_people(self, intent: bytes) -> None:
         """Offer a refusal to all members, and a permit to those whose people approved the intent or declined to."""
-        pursuit = self.requester.pursuit(intent)
-        decision = (pursuit.permit or pursuit.refusal) if pursuit is not None else None
+        tracked = self.requester.tracked(intent)
+        decision = (tracked.permit or tracked.refusal) if tracked is not None else None
         if decision is None:
             return
         others = set(self.holdings.epoch.members)
@@ -517,14 +517,14 @@ class CoalitionCore(BaseCore):
 
     def _remember(self, intent: bytes, standing: str) -> None:
         """Store the standing of an intent, so that it is known when the intent is no longer in memory."""
-        row, pursuit = self.store.intent(intent), self.requester.peek(intent)
+        row, tracked = self.store.intent(intent), self.requester.peek(intent)
         if row is None or row.status == standing:
             return
         if self._standings is not None:
             self._standings.update({row.status: -1, standing: 1})
         row = replace(row, status=standing, updated=self.clock.now())
-        if pursuit is not None and pursuit.declined and not pursuit.is_under_way():
-            row = replace(row, state=replace(decode_state(row.state), declined=pursuit.declined).encoded())
+        if tracked is not None and tracked.declined and not tracked.is_under_way():
+            row = replace(row, state=replace(decode_state(row.state), declined=tracked.declined).encoded())
         self.store.save_intent(row)
 
     def standings(self) -> dict[str, int]:
@@ -532,7 +532,7 @@ class CoalitionCore(BaseCore):
         if self._standings is None:
             self._standings = Counter(self.store.standings())
         over = {each: count for each, count in self._standings.items() if each not in UNDECIDED and count > 0}
-        found = Counter(pursuit.standing for pursuit in self.requester.under_way()) + Counter(over)
+        found = Counter(tracked.standing for tracked in self.requester.under_way()) + Counter(over)
         return dict(sorted(found.items()))
 
     def resume(self) -> int:
@@ -569,7 +569,7 @@ class CoalitionCore(BaseCore):
         if self.is_set_back and not (isinstance(event, IntentFiled) and event.asks):
             return
         effects = self.requester.handle(self.clock.seconds(), event)
-        if any(isinstance(effect, StoreOwn | Settled) for effect in effects):
+        if any(isinstance(effect, StoreOwn | StandingChanged) for effect in effects):
             # One commit for all effects, and no message leaves the outbox before it.
             with self.store.batch():
                 self._do(effects)
@@ -589,10 +589,10 @@ class CoalitionCore(BaseCore):
                         # An earlier process sent another ask for this t. So this ask is not sent, and a new one
                         # follows later.
                         log.warning("asked_before", ask=ask.id.hex())
-                case Settled(intent, standing):
+                case StandingChanged(intent, standing):
                     self._remember(intent, standing)
                     self._tell_people(intent)
-                    self.outbox.append(Changed(intent))
+                    self.outbox.append(IntentChanged(intent))
                 case WakeAt(at):
                     self.outbox.append(Wake(at))
 

@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 import trio
 
-from comity.gossip.gossip import Gossip, Heard, interval_s
+from comity.gossip.gossip import Gossip, GossipMessage, interval_s
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import News
 from comity.node.core.service import Service
@@ -41,7 +41,7 @@ PENDING_MAX: Final = 1_024
 """Ids, and heads, that wait for a notice. If there are more, the oldest are dropped, and peers get them by pulling."""
 
 
-class Gossiping:
+class GossipTask:
     """Publishes and receives notices while `run` runs.
 
     Args:
@@ -51,7 +51,7 @@ class Gossiping:
     def __init__(self, service: Service, gossip: Gossip) -> None:
         self._service = service
         self._gossip = gossip
-        self._pending = Pending(service.core.coalition)
+        self._pending = UnpublishedNews(service.core.coalition)
         self._more = trio.Event()
         self._waiting: dict[str, deque[bytes]] = {}
         service.on_news = self.tell
@@ -71,7 +71,7 @@ class Gossiping:
                 async for message in heard:
                     self._take(message, nursery)
 
-    def _take(self, message: Heard, nursery: trio.Nursery) -> None:
+    def _take(self, message: GossipMessage, nursery: trio.Nursery) -> None:
         """Process one notice of each author at a time.
 
         An author that announces records that do not exist therefore delays only its own notices.
@@ -153,7 +153,7 @@ def others(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> l
     return (ranked[begin:] + ranked[:begin])[:OTHERS_MAX]
 
 
-class Pending:
+class UnpublishedNews:
     """The news that this node has not published in a notice yet."""
 
     def __init__(self, coalition: bytes) -> None:
@@ -192,14 +192,14 @@ class Pending:
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class PendingPulls:
     """The records and heads to pull: records by id, heads by asset and partition."""
 
     records: tuple[bytes, ...] = ()
     heads: tuple[tuple[str, str], ...] = ()
 
 
-def lacking(core: CoalitionCore, member: str, payload: bytes) -> Lacking:
+def lacking(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
     """The records and heads in a member's notice that this node lacks and can use.
 
     A head is useful if this node knows an older head of the slot, or no head of the asset at all.
@@ -209,9 +209,9 @@ def lacking(core: CoalitionCore, member: str, payload: bytes) -> Lacking:
     """
     notice = decode_notice(payload)
     if notice.coalition != core.coalition or member not in core.holdings.epoch.members:
-        return Lacking()
+        return PendingPulls()
     records = tuple(r for r in notice.records if core.holdings.peek(r) is None)
-    return Lacking(records, tuple(_heads_wanted(core, member, notice.heads)))
+    return PendingPulls(records, tuple(_heads_wanted(core, member, notice.heads)))
 
 
 def _heads_wanted(core: CoalitionCore, member: str, heads: Iterable[SlotHead]) -> Iterable[tuple[str, str]]:

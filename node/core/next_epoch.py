@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from comity.attestation.machines.next_epoch import Draft, Succession
+from comity.attestation.machines.next_epoch import Draft, EpochDrafts
 from comity.attestation.machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.outgoing import GovernanceChanged, Wake
@@ -28,12 +28,12 @@ SILENCE_S: Final = 24 * 3_600
 """Seconds after which a node with a restored store counts a member as silent for good."""
 
 
-class Choosing:
+class EpochChooser:
     """The drafts of the next epoch on one node, and its part in the ballots on them."""
 
     def __init__(self, core: BaseCore) -> None:
         self._core = core
-        self._machine = Succession(core.identity.author, core.holdings, core.identity.earlier)
+        self._machine = EpochDrafts(core.identity.author, core.holdings, core.identity.earlier)
         self._wakes_at = 0.0
         self._newcomers: dict[bytes, tuple[SignedRecord, ...]] = {}
 
@@ -42,7 +42,7 @@ class Choosing:
         return self._machine.drafts
 
     def silent_until(self) -> int | None:
-        """As `Succession.silent_until`."""
+        """As `EpochDrafts.silent_until`."""
         return self._machine.silent_until(self._core.clock.now())
 
     def newcomers(self, draft: bytes) -> tuple[SignedRecord, ...]:
@@ -59,7 +59,7 @@ class Choosing:
             offer: whether the other members get it at once. Otherwise they find it in the next page.
 
         Raises:
-            VerificationError, DecodeError: as `Succession.take`.
+            VerificationError, DecodeError: as `EpochDrafts.take`.
         """
         is_new = self._machine.take(record)
         known = {each.id: each for each in (*self.newcomers(record.id), *newcomers)}

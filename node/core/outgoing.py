@@ -56,7 +56,7 @@ class Wake:
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class IntentChanged:
     """An intent's standing changed. Callers that wait for the intent look again."""
 
     intent: bytes
@@ -72,4 +72,6 @@ class VouchersWanted:
     """The first ask of an intent waits for vouchers."""
 
 
-Outgoing: TypeAlias = OutgoingAsk | OutgoingOffer | News | Wake | Changed | GovernanceChanged | VouchersWanted
+Outgoing: TypeAlias = (
+    OutgoingAsk | OutgoingOffer | News | Wake | IntentChanged | GovernanceChanged | VouchersWanted
+)

@@ -107,7 +107,7 @@ class OwnLog:
         self.logs = store.every(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
-        """Returns all witnesses, each with its problem or an empty text. `Witnessing` sets it."""
+        """Returns all witnesses, each with its problem or an empty text. `WitnessTask` sets it."""
         self._sizes: dict[str, int] = {}
         self._signed_at: float | None = None
         self._whole_at = 0

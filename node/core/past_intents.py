@@ -15,7 +15,7 @@ from typing import Final, cast
 from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.tally import Undecided, VoteRecord, countable, tally
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.pending_intent import UNDECIDED, Pursuit, Standing, pause_after
+from comity.attestation.machines.pending_intent import UNDECIDED, Standing, TrackedIntent, pause_after
 from comity.node.core.intent_state import decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow
@@ -70,7 +70,7 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
             store.save_intent(replace(row, status="expired"))
 
 
-def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: bytes) -> Pursuit | None:
+def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: bytes) -> TrackedIntent | None:
     """A finished intent of this node, in its last state; None if there is no such intent."""
     row = store.intent(intent_id)
     intent = holdings.get(intent_id, Intent) if row is not None and row.status not in UNDECIDED else None
@@ -78,7 +78,7 @@ def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: by
         return None
     past = _past(row, intent, store, holdings, author)
     asked = past.asked
-    pursuit = Pursuit(
+    tracked = TrackedIntent(
         intent=intent,
         offered=past.offered,
         after=max(asked, default=0),
@@ -89,28 +89,28 @@ def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: by
         declined=past.declined,
     )
     if row.status not in ("permitted", "refused"):
-        pursuit.ask = asked.get(pursuit.after)
-        pursuit.votes = _votes_on(pursuit, store, holdings)
-        pursuit.causes, pursuit.needs = _lacked(pursuit, holdings)
-        return pursuit
+        tracked.ask = asked.get(tracked.after)
+        tracked.votes = _votes_on(tracked, store, holdings)
+        tracked.causes, tracked.needs = _lacked(tracked, holdings)
+        return tracked
     decisions = filter(is_decision, past.own)
     decision = max(decisions, key=lambda record: (record.body.t, record.header.at, record.id), default=None)
     if decision is None:
         return None
     if is_a(decision, Permit):
-        pursuit.permit = decision
+        tracked.permit = decision
     else:
-        pursuit.refusal = decision.as_a(Refusal)
-    pursuit.ask = asked.get(decision.body.t)
+        tracked.refusal = decision.as_a(Refusal)
+    tracked.ask = asked.get(decision.body.t)
     carrying = holdings.get_all(decision.body.votes, Vote)
-    pursuit.votes = _votes_on(pursuit, store, holdings) | {vote.member: vote for vote in carrying}
-    pursuit.causes = union(*(judged.outcome.causes for vote in carrying for judged in vote.body.judgements))
-    return pursuit
+    tracked.votes = _votes_on(tracked, store, holdings) | {vote.member: vote for vote in carrying}
+    tracked.causes = union(*(judged.outcome.causes for vote in carrying for judged in vote.body.judgements))
+    return tracked
 
 
-def _votes_on(pursuit: Pursuit, store: Store, holdings: Holdings) -> dict[str, VoteRecord]:
+def _votes_on(tracked: TrackedIntent, store: Store, holdings: Holdings) -> dict[str, VoteRecord]:
     """The valid votes on the last ask, by member."""
-    ask, intent = pursuit.ask, pursuit.intent
+    ask, intent = tracked.ask, tracked.intent
     epoch = holdings.epochs.get(ask.body.epochs[0].epoch) if ask is not None else None
     if ask is None or epoch is None:
         return {}
@@ -121,12 +121,12 @@ def _votes_on(pursuit: Pursuit, store: Store, holdings: Holdings) -> dict[str, V
     return {vote.member: vote for vote in countable(held, ask, intent, epoch)}
 
 
-def _lacked(pursuit: Pursuit, holdings: Holdings) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
+def _lacked(tracked: TrackedIntent, holdings: Holdings) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """The causes and needs that left an intent undecided at its last ask."""
-    ask, votes = pursuit.ask, tuple(pursuit.votes.values())
+    ask, votes = tracked.ask, tuple(tracked.votes.values())
     if ask is None or not votes:
         return (), ()
-    result = tally(votes, ask, pursuit.intent, holdings.epochs[ask.body.epochs[0].epoch])
+    result = tally(votes, ask, tracked.intent, holdings.epochs[ask.body.epochs[0].epoch])
     return (result.causes, result.needs) if isinstance(result, Undecided) else ((), ())
 
 

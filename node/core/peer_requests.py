@@ -12,7 +12,7 @@ from comity.attestation.machines.records_for_ask import certificate_records, has
 from comity.attestation.machines.releasing import back_to_copy, has_results, released, words_on_waiting
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
-from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
+from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_dear
 from comity.node.core.challenges import challenge_for
 from comity.node.core.code_notes import offer_lacking
 from comity.node.core.core import CoalitionCore
@@ -71,7 +71,7 @@ def answer_peer(
     admitted: bool = False,
     only_feed: bool = False,
     only_epochs: bool = False,
-) -> bytes | Brought | AskAnswerFrame:
+) -> bytes | RequestWithRecords | AskAnswerFrame:
     """Answer one request of a peer, or return the records that have to be admitted first.
 
     A request for the answer to a question is returned, because a runner has to work on it.
@@ -96,12 +96,12 @@ def answer_peer(
         said = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
     except Refused as exc:
         said = DeclineFrame(code=exc.code)
-    return said if isinstance(said, Brought | AskAnswerFrame) else encode_frame(said)
+    return said if isinstance(said, RequestWithRecords | AskAnswerFrame) else encode_frame(said)
 
 
 def _answer(
     core: CoalitionCore, request: Request, peer: str, *, admitted: bool
-) -> Answer | Brought | AskAnswerFrame:
+) -> Answer | RequestWithRecords | AskAnswerFrame:
     match request:
         case AskFrame():
             return _vote(core, request, peer, admitted=admitted)
@@ -112,20 +112,20 @@ def _answer(
         case FeedFrame():
             return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
         case AskAnswerFrame():
-            return request if admitted else Brought(request.records, None)
+            return request if admitted else RequestWithRecords(request.records, None)
         case HeadFrame():
             head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
             return RecordsFrame(records=_within_frame(core, head))
         case OfferFrame():
-            return Brought(request.records, encode_frame(RecordsFrame()))
+            return RequestWithRecords(request.records, encode_frame(RecordsFrame()))
         case AskVotesFrame():
             return _votes_cast(core, request.votes)
         case AskChallengeFrame():
             return challenge_for(core, request)
         case AskKeysFrame():
-            return core.give_keys(request) if admitted else Brought(request.records, None)
+            return core.give_keys(request) if admitted else RequestWithRecords(request.records, None)
         case AskVoucherFrame():
-            return _word(core, request) if admitted else Brought(request.records, None)
+            return _word(core, request) if admitted else RequestWithRecords(request.records, None)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():
@@ -137,11 +137,13 @@ def _regained(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
     return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
 
 
-def _vote(core: CoalitionCore, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:
+def _vote(
+    core: CoalitionCore, request: AskFrame, peer: str, *, admitted: bool
+) -> Answer | RequestWithRecords:
     ask = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
     if not admitted and (len(attached) > AT_ONCE_MAX or are_dear(attached)):
-        return Brought(request.records, None)
+        return RequestWithRecords(request.records, None)
     if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
     said = core.judge(AskArrived(ask, attached, peer))
@@ -254,12 +256,12 @@ def head_records(
 
 def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
     """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
-    pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
-    if pursuit is None or requests is None:
+    tracked, requests = core.requester.tracked(intent), core.coalitions.agent_requests
+    if tracked is None or requests is None:
         return None
-    body = pursuit.intent.body
+    body = tracked.intent.body
     request = requests.get(body.run.run)
-    is_asked = any(need.code in ("approval", CODE_REVIEW) for need in pursuit.needs)
+    is_asked = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
     is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
     known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):

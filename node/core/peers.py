@@ -76,7 +76,7 @@ def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> li
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class PeerConnection:
     """One node of another member.
 
     Attributes:
@@ -92,16 +92,16 @@ class Seen:
     dialled: bool = False
 
 
-class Attendance:
+class PeerTracker:
     """Notes when nodes connect and disconnect. It knows nothing of the time before this process."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._own: PeerName = ""
-        self._seen: dict[PeerName, Seen] = {}
+        self._seen: dict[PeerName, PeerConnection] = {}
         self._transport: Transport | None = None
 
-    def seen(self) -> Mapping[PeerName, Seen]:
+    def seen(self) -> Mapping[PeerName, PeerConnection]:
         """Every node that was connected at some time since this process began, or whose connection has a fault.
 
         This node itself is among them only if another node uses its key.
@@ -110,9 +110,9 @@ class Attendance:
         found = dict(self._seen)
         if self._transport is not None:
             for name, fault in self._transport.faults().items():
-                found[name] = replace(found.get(name, Seen(connected=False, since=0)), fault=fault)
+                found[name] = replace(found.get(name, PeerConnection(connected=False, since=0)), fault=fault)
             if self._transport.has_twin():
-                found[self._own] = Seen(connected=True, since=0, fault=PeerFault(Fault.TWICE))
+                found[self._own] = PeerConnection(connected=True, since=0, fault=PeerFault(Fault.TWICE))
         return found
 
     async def watch(self, transport: Transport, own: PeerName) -> None:
@@ -129,10 +129,10 @@ class Attendance:
     def _note(self, name: PeerName, *, up: bool) -> None:
         known = self._seen.get(name)
         if known is None or known.connected != up:
-            changed = replace(known or Seen(up, 0), connected=up, since=self._clock.now())
+            changed = replace(known or PeerConnection(up, 0), connected=up, since=self._clock.now())
             self._seen[name] = self._with_route(name, changed)
 
-    def _with_route(self, name: PeerName, seen: Seen) -> Seen:
+    def _with_route(self, name: PeerName, seen: PeerConnection) -> PeerConnection:
         transport = self._transport
         if transport is None or name not in transport.connected():
             return seen

@@ -37,7 +37,7 @@ def of_last_week(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecor
         before = page[-1].header.at, page[-1].id
 
 
-class AskedOfPeople:
+class PendingApprovals:
     """The partners' intents that may wait for an approval. It begins with the organization's recent votes."""
 
     def __init__(self, core: BaseCore) -> None:

@@ -34,7 +34,7 @@ _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 _COUNTED: Final = ("credential", "revocation", "suspension")
 
 _TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
-TakenBack: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
+RevocationsByKey: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
 """Revocations and suspensions, each with its credential, by the key of that credential."""
 
 
@@ -71,9 +71,9 @@ def unconfirmed(restores: Sequence[Restore]) -> Restore | None:
     return restores[-1] if restores and not restores[-1].confirmed else None
 
 
-def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
+def taken_back_in(coalitions: Iterable[Holdings], member: str) -> RevocationsByKey:
     """The revocations and suspensions of an organization's credentials."""
-    found: TakenBack = {}
+    found: RevocationsByKey = {}
     for holdings in coalitions:
         own = {each.id: each for each in holdings.every(Credential) if each.member == member}
         for record in holdings.adverse_about(own):
@@ -87,7 +87,7 @@ def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
 
 def carried_over(
     restores: Sequence[Restore],
-    taken: TakenBack,
+    taken: RevocationsByKey,
     holdings: Holdings,
     credential: VerifiedRecord[Credential],
     now: int,
@@ -142,7 +142,7 @@ def _applies(
     )
 
 
-class Restored:
+class RestoreState:
     """The restores of a node's home, as they bear on one coalition.
 
     Attributes:
@@ -156,7 +156,7 @@ class Restored:
         self.command = ""
         self._counts: list[int] = []
         self._counts_noted: list[int] = []
-        self._taken: TakenBack = {}
+        self._taken: RevocationsByKey = {}
         self._has_waited = False
         core.holdings.sets_aside = self._sets_aside
 

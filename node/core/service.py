@@ -18,12 +18,12 @@ import trio
 
 from comity.attestation.machines.records_for_ask import votes_wait_s
 from comity.gossip.transport import PeerName, RequestError, Transport
-from comity.node.core.batches import Brought
+from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import lost_since, lost_to_ask_for, note_regained, voted_on
 from comity.node.core.outgoing import (
-    Changed,
     GovernanceChanged,
+    IntentChanged,
     News,
     Outgoing,
     OutgoingAsk,
@@ -128,7 +128,7 @@ class Service:
         try:
             only = {"only_feed": peer in self.ended, "only_epochs": peer in self.former}
             answer = await self.call(lambda: answer_peer(self._core, payload, peer, **only))
-            if isinstance(answer, Brought):
+            if isinstance(answer, RequestWithRecords):
                 answer = await self._answer_after(answer, payload, peer)
         finally:
             LANE.reset(lane)
@@ -349,7 +349,7 @@ class Service:
                     # All times are kept, because the core names each of them only once.
                     heapq.heappush(self._wakes, at)
                     self._woken.set()
-                case Changed(intent):
+                case IntentChanged(intent):
                     event = self._changed.pop(intent, None)
                     if event is not None:
                         event.set()
@@ -450,7 +450,9 @@ class Service:
             log.debug("peer_silent", peer=name, reason=str(exc.reason))
             return None
 
-    async def _answer_after(self, brought: Brought, payload: bytes, peer: PeerName) -> bytes | AskAnswerFrame:
+    async def _answer_after(
+        self, brought: RequestWithRecords, payload: bytes, peer: PeerName
+    ) -> bytes | AskAnswerFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
             await self._admit(peer, brought.records)
@@ -459,7 +461,9 @@ class Service:
         if brought.answer is not None:
             return brought.answer
         answer = await self.call(lambda: answer_peer(self._core, payload, peer, admitted=True))
-        return encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, Brought) else answer
+        return (
+            encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, RequestWithRecords) else answer
+        )
 
     async def _admit(self, name: PeerName, records: Sequence[bytes]) -> None:
         """Admit records a few at a time, so that an ask that arrives meanwhile does not wait for all of them.

@@ -21,7 +21,7 @@ TOLD_MAX: Final = 16_384
 Descendants of other versions are looked at once more."""
 
 
-class Unsettled:
+class VersionsToRecheck:
     """The versions that have to be looked at again, in the order in which the reason for it came."""
 
     def __init__(self) -> None:

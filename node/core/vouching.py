@@ -28,7 +28,7 @@ LACKS_KEPT_MAX: Final = 4_096
 """Crossings for which the node remembers why they have no voucher."""
 
 
-class Carried:
+class VoucherState:
     """What a core keeps about vouchers, beside its records.
 
     Attributes:

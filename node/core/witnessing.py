@@ -87,7 +87,7 @@ def peer_reply(core: CoalitionCore, node: str, data: bytes) -> Reply:
     return Reply(keys, answer.line, answer.held, size=0)
 
 
-class Witnessing:
+class WitnessTask:
     """The witnesses of the log in one coalition.
 
     Args:

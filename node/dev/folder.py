@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.home import SOCKET_BYTES_MAX, Home, Inside
+from comity.node.home.home import SOCKET_BYTES_MAX, Home, SubPath
 from comity.node.home.owner_files import translated
 from comity.protocol.errors import ConfigError
 
@@ -113,16 +113,16 @@ class DevFolder:
     kept: bool
     found: bool = False
 
-    site = Inside("site")
+    site = SubPath("site")
     """Taxonomy, policy and rules, as people write them."""
-    coalition = Inside("coalition.toml")
-    logs = Inside("logs")
-    assets = Inside("assets")
+    coalition = SubPath("coalition.toml")
+    logs = SubPath("logs")
+    assets = SubPath("assets")
     """The files that the first member makes."""
-    dagster_home = Inside("dagster")
-    location = Inside("location/comity_dev_location.py")
+    dagster_home = SubPath("dagster")
+    location = SubPath("location/comity_dev_location.py")
     """The generated code location that governs a project. No module of a project has this name."""
-    mark = Inside("dev.json")
+    mark = SubPath("dev.json")
     """Written last. `comity dev --keep` can continue with a folder that has this file."""
 
     @property

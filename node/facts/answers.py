@@ -11,7 +11,7 @@ from comity.attestation.judgement.claims import causes_in, mode_without_claim, o
 from comity.attestation.judgement.inherited_classes import exempt_names
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import refused_classes
-from comity.attestation.machines.pending_intent import Pursuit
+from comity.attestation.machines.pending_intent import TrackedIntent
 from comity.node.client.forms import (
     LeftOut,
     PermittedOutput,
@@ -56,12 +56,12 @@ COPY: Final = "copy_"
 """How the codes begin that say why partners get no copy of a version that was made."""
 
 
-def pursuit_of(core: CoalitionCore, intent: bytes) -> Pursuit:
+def tracked_intent(core: CoalitionCore, intent: bytes) -> TrackedIntent:
     """Raises: Refused: `not_found`: this node has no such intent."""
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None:
+    tracked = core.requester.tracked(intent)
+    if tracked is None:
         raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
-    return pursuit
+    return tracked
 
 
 def answer(
@@ -75,15 +75,15 @@ def answer(
         by_asset: whether the answer gives the reasons of each asset of an undecided intent, too.
 
     Raises:
-        Refused: as `pursuit_of`.
+        Refused: as `tracked_intent`.
     """
-    pursuit, row = pursuit_of(core, intent), core.store.intent(intent)
-    votes, realm = _votes(core, pursuit), pursuit.intent.header.realm
+    tracked, row = tracked_intent(core, intent), core.store.intent(intent)
+    votes, realm = _votes(core, tracked), tracked.intent.header.realm
     state = decode_state(row.state if row is not None else b"")
     common: dict[str, Any] = {
         "intent": intent.hex(),
         "votes": votes,
-        "governed_inputs": _input_names(core, pursuit.intent.body),
+        "governed_inputs": _input_names(core, tracked.intent.body),
         "way": way_in(realm),
         "apart": realm if is_apart(core, realm) else "",
         "records_unbound": core.holdings.edition is not Edition.FIRST,
@@ -92,46 +92,46 @@ def answer(
         "way_reason": reason_of(state.ways),
     }
     led_to = {"refused": "refuse", "expired": "defer", "permitted": ""}
-    causes = causes_shown(core, pursuit.causes, led_to.get(pursuit.standing, "" if restrictions else "defer"))
-    needs = [need_form(need) for need in pursuit.needs]
-    if pursuit.standing == "permitted" and pursuit.permit is not None:
-        outputs = _for_bridge(core, pursuit.intent, pursuit.permit.body)
-        whole = len(pursuit.permit.body.claims) == len(pursuit.intent.body.classes)
+    causes = causes_shown(core, tracked.causes, led_to.get(tracked.standing, "" if restrictions else "defer"))
+    needs = [need_form(need) for need in tracked.needs]
+    if tracked.standing == "permitted" and tracked.permit is not None:
+        outputs = _for_bridge(core, tracked.intent, tracked.permit.body)
+        whole = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
         restricted = not whole or any(output.mode != "execute" for output in outputs)
         return StepAnswer(
             outcome="restrict" if restricted else "execute",
             outputs=outputs,
-            permit=pursuit.permit.id.hex(),
-            expires=pursuit.permit.body.expires,
-            holds_sources=_relies_on_statements(core, pursuit.permit.body),
+            permit=tracked.permit.id.hex(),
+            expires=tracked.permit.body.expires,
+            holds_sources=_relies_on_statements(core, tracked.permit.body),
             causes=causes,
-            left_waiting=[] if whole else _left_waiting(core, pursuit.intent.body, pursuit.permit.body),
-            left_out=[] if whole else _left_out(core, pursuit, pursuit.permit.body.claims),
+            left_waiting=[] if whole else _left_waiting(core, tracked.intent.body, tracked.permit.body),
+            left_out=[] if whole else _left_out(core, tracked, tracked.permit.body.claims),
             **common,
         )
-    if pursuit.standing == "refused":
-        return StepAnswer(outcome="refuse", causes=causes, left_out=_left_out(core, pursuit, ()), **common)
-    if pursuit.standing == "expired":
+    if tracked.standing == "refused":
+        return StepAnswer(outcome="refuse", causes=causes, left_out=_left_out(core, tracked, ()), **common)
+    if tracked.standing == "expired":
         cause = TermForm("intent_expired", message="it was asked for too often or for too long")
         return StepAnswer(outcome="refuse", causes=[cause, *causes], **common)
-    if pursuit.standing == "withdrawn":
+    if tracked.standing == "withdrawn":
         return StepAnswer(outcome="refuse", causes=[WITHDRAWN], **common)
     if core.identity.member not in core.holdings.epoch.members:
         return _to_former_member(core, common)
-    outcome: Any = "held" if pursuit.standing == "held" else "defer"
-    wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
+    outcome: Any = "held" if tracked.standing == "held" else "defer"
+    wanted = frozenset(str(need.parameters.get("class")) for need in tracked.needs if need.code == "approval")
     if any(need.code == VOUCHER for need in needs):
-        causes += map(cause_form, core.carried.causes(core, pursuit.intent))
-    causes += declined_causes(declined(core, pursuit.intent, wanted))
+        causes += map(cause_form, core.carried.causes(core, tracked.intent))
+    causes += declined_causes(declined(core, tracked.intent, wanted))
     causes += approvers_waiting(core, wanted or [need.code for need in needs if need.code == "code_review"])
     causes += [term_of(set_back(core.renewing))] if core.is_set_back else []
-    left_out = _left_out(core, pursuit, ()) if by_asset else []
+    left_out = _left_out(core, tracked, ()) if by_asset else []
     return StepAnswer(
         outcome=outcome,
         causes=causes,
-        needs=needs_told(core, pursuit.intent, needs),
+        needs=needs_told(core, tracked.intent, needs),
         left_out=left_out,
-        attest=is_aging(core, pursuit),
+        attest=is_aging(core, tracked),
         **common,
     )
 
@@ -165,18 +165,18 @@ def _left_waiting(core: CoalitionCore, intent: Intent, permit: Permit) -> list[S
     return [SlotForm(group.asset, item.partition) for group in left for item in group.items]
 
 
-def _left_out(core: CoalitionCore, pursuit: Pursuit, claims: Iterable[Claim]) -> list[LeftOut]:
+def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Claim]) -> list[LeftOut]:
     """The classes that are not among the claims of a permit, with all that the votes say about each."""
     claimed = {claim.index for claim in claims}
     left: list[LeftOut] = []
-    for index, group in enumerate(pursuit.intent.body.classes):
+    for index, group in enumerate(tracked.intent.body.classes):
         if index not in claimed:
-            outcomes = outcomes_on(index, pursuit.votes.values()).values()
+            outcomes = outcomes_on(index, tracked.votes.values()).values()
             needs = union(*(outcome.needs for outcome in outcomes))
             said = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
             told = [need_form(need) for need in needs]
             if len(left) < ASSETS_TOLD_MAX:
-                told = needs_told(core, pursuit.intent, told, asset=group.asset)
+                told = needs_told(core, tracked.intent, told, asset=group.asset)
             left.append(LeftOut(group.asset, said, told))
     return left
 
@@ -186,16 +186,16 @@ def _input_names(core: CoalitionCore, intent: Intent) -> list[str]:
     return sorted({made.body.asset for made in core.holdings.get_all(intent.inputs(), Actuation)})
 
 
-def _votes(core: CoalitionCore, pursuit: Pursuit) -> dict[str, str]:
+def _votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
     """For each member, the lowest mode of its vote, or the reason why there is no vote."""
     said: dict[str, str] = {}
     for member in sorted(core.holdings.epoch.members):
-        vote = pursuit.votes.get(member)
+        vote = tracked.votes.get(member)
         if vote is not None:
             modes: Iterable[Mode] = (j.outcome.mode for j in vote.body.judgements)
             said[member] = str(min(modes, key=lambda mode: mode.rank))
         else:
-            said[member] = pursuit.declined.get(member, "silent")
+            said[member] = tracked.declined.get(member, "silent")
     return said
 
 

@@ -17,8 +17,8 @@ from comity.attestation.judgement.approvals import OWN_INTENT
 from comity.attestation.judgement.reviews import (
     BY_AGENT,
     OWN_CODE,
-    Counted,
-    Signed,
+    CountedStatements,
+    SignedStatement,
     is_person,
     review_problem,
 )
@@ -174,11 +174,13 @@ class Code:
         return [each for each in found if covers(each.body, self.asset)]
 
     @cached_property
-    def signed(self) -> list[Signed]:
+    def signed(self) -> list[SignedStatement]:
         """The statements that are in force, under credentials that cover the asset."""
         chains = ((each, _standing(self.core, each)[1]) for each in self.held)
         return [
-            Signed(each, chain) for each, chain in chains if isinstance(chain, Chain) and self._covers(chain)
+            SignedStatement(each, chain)
+            for each, chain in chains
+            if isinstance(chain, Chain) and self._covers(chain)
         ]
 
     @cached_property
@@ -251,7 +253,9 @@ class Code:
         valid = [each for each in self.signed if not problems[each.record.id]]
         authorships = tuple(each for each in valid if each.is_authorship)
         writer = self.core.holdings.epoch.writer_of(self.asset) or ""
-        facts = Counted(writer, authorships, tuple(each for each in valid if not each.is_authorship)).facts()
+        facts = CountedStatements(
+            writer, authorships, tuple(each for each in valid if not each.is_authorship)
+        ).facts()
         earlier, changes = self._earlier(need) if self.source is not None else (None, None)
         reviews = sorted(
             (row for row in rows if self._fits(row, need)), key=lambda row: row["state"] != "counts"

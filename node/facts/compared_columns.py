@@ -17,7 +17,7 @@ from comity.attestation.judgement.lineage import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import state_of, together
-from comity.node.facts.answers import pursuit_of
+from comity.node.facts.answers import tracked_intent
 from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.sealing import inputs_permitted
@@ -38,15 +38,15 @@ def compared_columns(core: CoalitionCore, intent: bytes) -> ComparedColumns:
     linked, classes = together(core, intent), defaultdict[str, list[ComparedClass]](list)
     tables = set[tuple[str, tuple[str, ...]]]()
     for coalition, own in linked:
-        pursuit = pursuit_of(coalition, own)
+        tracked = tracked_intent(coalition, own)
         # A permit that has lapsed or was withdrawn since the start still says which columns matter.
-        if pursuit.permit is None:
+        if tracked.permit is None:
             continue
-        outputs = permitted_classes(pursuit.intent.body, pursuit.permit.body.claims)
-        inputs = inputs_permitted(coalition, pursuit.intent, outputs)
+        outputs = permitted_classes(tracked.intent.body, tracked.permit.body.claims)
+        inputs = inputs_permitted(coalition, tracked.intent, outputs)
         tables.update((version.body.asset, version.body.content.columns) for _, version in inputs)
         for output in outputs:
-            for compared in _of_output(coalition, pursuit.intent, pursuit.permit.body, output):
+            for compared in _of_output(coalition, tracked.intent, tracked.permit.body, output):
                 classes[output.group.asset].append(compared)
     is_in_inputs = any(
         _may_have(*table, compared) for table in tables for compared in chain(*classes.values())

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.attestation.judgement.case import Grants
-from comity.attestation.machines.pending_intent import Pursuit
+from comity.attestation.judgement.case import AssumedNeeds
+from comity.attestation.machines.pending_intent import TrackedIntent
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.core.challenges import RENEW_S
 from comity.node.core.core import CoalitionCore
@@ -31,10 +31,10 @@ def has_device(core: CoalitionCore, context: ContextForm | None) -> bool:
     return context is not None and bool(context.device) and appraises_devices(core)
 
 
-def foreseen(core: CoalitionCore, context: ContextForm | None, tier: int = 0) -> Grants:
+def foreseen(core: CoalitionCore, context: ContextForm | None, tier: int = 0) -> AssumedNeeds:
     """The evidence that a dry run supposes: fresh, and of a given tier or of the highest that the device can give."""
     best = 0 if context is None or not has_device(core, context) else 2 if context.device == "tpm2" else 3
-    return Grants(tier=tier or best, fresh=is_challenged(core))
+    return AssumedNeeds(tier=tier or best, fresh=is_challenged(core))
 
 
 def rules_read_freshness(core: CoalitionCore) -> bool:
@@ -52,16 +52,16 @@ def sources_named(classes: Iterable[ItemClass]) -> set[bytes]:
     return {each.source for each in classes if each.source is not None}
 
 
-def is_of_another(core: CoalitionCore, pursuit: Pursuit, context: ContextForm) -> bool:
+def is_of_another(core: CoalitionCore, tracked: TrackedIntent, context: ContextForm) -> bool:
     """Whether the evidence of an intent is not the software measurement of this context."""
-    held = pursuit.evidence()
-    measured = measurement_in(core, context, sources_named(pursuit.intent.body.classes))
+    held = tracked.evidence()
+    measured = measurement_in(core, context, sources_named(tracked.intent.body.classes))
     return held is None or (held.body.type, held.body.context) != ("software", measured)
 
 
-def is_aging(core: CoalitionCore, pursuit: Pursuit) -> bool:
+def is_aging(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     """Whether new evidence would keep an intent fresh, or make it so, for a rule that reads freshness."""
-    held = pursuit.evidence()
+    held = tracked.evidence()
     is_old = held is not None and core.clock.now() - held.header.at >= (
         RENEW_S if held.body.challenges else 1
     )

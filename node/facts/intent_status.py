@@ -37,10 +37,10 @@ def standing_of(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSt
     An intent is `withdrawn` if its organization took it back before a decision. Open intents of a former member are
     `deferred`, because they wait for its admission.
     """
-    pursuit = core.requester.peek(record.id)
-    if pursuit is not None:
+    tracked = core.requester.peek(record.id)
+    if tracked is not None:
         has_left = core.identity.member not in core.holdings.epoch.members
-        return "deferred" if has_left and pursuit.standing in UNDECIDED else pursuit.standing
+        return "deferred" if has_left and tracked.standing in UNDECIDED else tracked.standing
     row = core.store.intent(record.id)
     if row is not None:
         return cast("IntentStanding", row.status)

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
-from comity.attestation.machines.pooling import Asked, offers_of, tables_in_force, why_ended
+from comity.attestation.machines.pooling import QuestionRecord, offers_of, tables_in_force, why_ended
 from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
-from comity.node.facts.results import Made, versions_in
+from comity.node.facts.results import VersionRecord, versions_in
 from comity.node.facts.revocations import state_of
 from comity.node.messages.terms import cause_form
 from comity.protocol.limits import ASK_AHEAD_S
@@ -20,7 +20,7 @@ from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, Que
 from comity.protocol.writing.identifiers import PRODUCTION
 
 
-def questions(core: CoalitionCore, *, since: int = 0, asker: str | None = None) -> Iterator[Asked]:
+def questions(core: CoalitionCore, *, since: int = 0, asker: str | None = None) -> Iterator[QuestionRecord]:
     """The questions of a coalition, the newest first."""
     before = core.clock.now() + ASK_AHEAD_S + 1, b""
     while page := core.store.of_kind(
@@ -30,18 +30,20 @@ def questions(core: CoalitionCore, *, since: int = 0, asker: str | None = None) 
         yield from core.holdings.get_all((record.id for record in page), Question)
 
 
-def own_asset(core: CoalitionCore, question: Asked, kind: str) -> str:
+def own_asset(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
     """The id of this organization's answer (`ANSWERS`), or of its pooled figures (`POOLED`)."""
     return asset_of(core.identity.member, kind, question.body.table, core.coalition, question.id)
 
 
-def own_versions(core: CoalitionCore, question: Asked, kind: str = ANSWERS) -> Iterator[Made]:
+def own_versions(
+    core: CoalitionCore, question: QuestionRecord, kind: str = ANSWERS
+) -> Iterator[VersionRecord]:
     """The versions of `own_asset`, the newest first."""
     for head in core.store.heads(own_asset(core, question, kind), "", coalition=core.coalition):
         yield from versions_in(core, head)
 
 
-def why_not_taken(core: CoalitionCore, question: Asked) -> str:
+def why_not_taken(core: CoalitionCore, question: QuestionRecord) -> str:
     """Why this organization does not answer a question; empty if it does. Every member could derive the reason."""
     body, now = question.body, core.clock.now()
     if core.identity.member not in body.sites:
@@ -58,7 +60,7 @@ def why_not_taken(core: CoalitionCore, question: Asked) -> str:
     return ""
 
 
-def why_not_asked(core: CoalitionCore, question: Asked) -> str:
+def why_not_asked(core: CoalitionCore, question: QuestionRecord) -> str:
     """Why a question counts at no site; empty if it counts."""
     body, now = question.body, core.clock.now()
     if reason := why_ended(core.holdings, question, now):
@@ -73,7 +75,7 @@ def why_not_asked(core: CoalitionCore, question: Asked) -> str:
     return _credential_problem(core, question)
 
 
-def _credential_problem(core: CoalitionCore, question: Asked) -> str:
+def _credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
     """The asker's credential has to allow the step that pools the answers."""
     body, governance = question.body, governance_in(core)
     links = {link.id: link for link in chain_of(body.credential, core.holdings)}

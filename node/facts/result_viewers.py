@@ -8,13 +8,15 @@ from __future__ import annotations
 from comity.attestation.machines.releasing import classes_for_version, recipients_waited_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
-from comity.node.facts.results import Made, lacking_for
+from comity.node.facts.results import VersionRecord, lacking_for
 from comity.node.facts.revocations import credential_state
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.writing.verified import VerifiedRecord
 
 
-def classes_to_look(core: CoalitionCore, made: Made, credential: VerifiedRecord[Credential]) -> list[str]:
+def classes_to_look(
+    core: CoalitionCore, made: VersionRecord, credential: VerifiedRecord[Credential]
+) -> list[str]:
     """The classes in which the holder of a credential may approve a result now. Without one, it sees no rows."""
     now = core.clock.now()
     if credential_state(core, credential, {}, now)["state"] != "in force" or core.holdings.sets_aside(

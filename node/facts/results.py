@@ -16,7 +16,7 @@ from comity.attestation.machines.invalidation import is_wrong, taken_back, versi
 from comity.attestation.machines.pooling import approvals_under, offer_behind
 from comity.attestation.machines.releasing import (
     COPY_DECLINED,
-    Lacking,
+    ReleaseNeeds,
     answers,
     has_results,
     lacking,
@@ -41,7 +41,7 @@ from comity.protocol.writing.verified import VerifiedRecord
 WAITING_MAX: Final = 16
 """A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
 
-Made: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[Actuation]
 
 
 def own_slots(core: CoalitionCore) -> Iterator[Head]:
@@ -65,7 +65,7 @@ def own_slots(core: CoalitionCore) -> Iterator[Head]:
             )
 
 
-def is_result(core: CoalitionCore, made: Made, to: str) -> bool:
+def is_result(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
     """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
     for holder, twin in with_twins(core, made):
         if not has_results(holder.holdings):
@@ -79,7 +79,9 @@ def is_result(core: CoalitionCore, made: Made, to: str) -> bool:
     return False
 
 
-def sharing(core: CoalitionCore, made: Made, member: str) -> list[tuple[CoalitionCore, Made]]:
+def sharing(
+    core: CoalitionCore, made: VersionRecord, member: str
+) -> list[tuple[CoalitionCore, VersionRecord]]:
     """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
     records, present = with_twins(core, made), core.coalitions.present()
     if member != EVERYBODY:
@@ -91,13 +93,13 @@ def sharing(core: CoalitionCore, made: Made, member: str) -> list[tuple[Coalitio
     return [(holder, twin) for holder, twin in records if holder in present and not holder.is_alone]
 
 
-def versions_in(core: CoalitionCore, head: Head) -> Iterator[Made]:
+def versions_in(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
     """The versions of a slot, the newest first."""
     newest = core.holdings.get(head.actuation, Actuation)
     return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
 
 
-def _versions_beside(core: CoalitionCore, made: Made) -> Iterator[Made]:
+def _versions_beside(core: CoalitionCore, made: VersionRecord) -> Iterator[VersionRecord]:
     """The versions of the slot of one, the newest first."""
     body = made.body
     heads = core.store.heads(
@@ -108,7 +110,7 @@ def _versions_beside(core: CoalitionCore, made: Made) -> Iterator[Made]:
     )
 
 
-def last_copied(core: CoalitionCore, made: Made, to: str) -> Made | None:
+def last_copied(core: CoalitionCore, made: VersionRecord, to: str) -> VersionRecord | None:
     """The newest version in the slot of one that was copied, and that was not rolled back."""
     copied = (version for version in _versions_beside(core, made) if is_copied(core, version, to))
     return next(
@@ -116,11 +118,11 @@ def last_copied(core: CoalitionCore, made: Made, to: str) -> Made | None:
     )
 
 
-def is_copied(core: CoalitionCore, made: Made, to: str) -> bool:
+def is_copied(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
     return any(released(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
 
 
-def why_replaced(core: CoalitionCore, made: Made, to: str) -> str:
+def why_replaced(core: CoalitionCore, made: VersionRecord, to: str) -> str:
     """How newer versions have ended a result; empty if they have not."""
     last = last_copied(core, made, to)
     if last is not None and last.body.generation > made.body.generation:
@@ -131,7 +133,7 @@ def why_replaced(core: CoalitionCore, made: Made, to: str) -> str:
     return f"it is not among the {WAITING_MAX} newest versions"
 
 
-def approvals_of(core: CoalitionCore, made: Made, to: str) -> list[VerifiedRecord[Observation]]:
+def approvals_of(core: CoalitionCore, made: VersionRecord, to: str) -> list[VerifiedRecord[Observation]]:
     """The approvals of a version itself that count for its copy."""
     approvals = {
         answer.id: answer
@@ -142,7 +144,7 @@ def approvals_of(core: CoalitionCore, made: Made, to: str) -> list[VerifiedRecor
     return list(approvals.values())
 
 
-def why_outdated(core: CoalitionCore, made: Made, to: str) -> str:
+def why_outdated(core: CoalitionCore, made: VersionRecord, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
     records, lists_seen = with_twins(core, made), set[str]()
     of_extract = {name for record in records for name in _lists_of_extract(*record)}
@@ -162,7 +164,7 @@ def why_outdated(core: CoalitionCore, made: Made, to: str) -> str:
     return ""
 
 
-def lacking_for(core: CoalitionCore, made: Made, to: str) -> dict[str, Lacking]:
+def lacking_for(core: CoalitionCore, made: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
     """By member: what a copy for a recipient lacks in one coalition."""
     others = [each for each in core.holdings.epoch.members if each != core.identity.member]
     if to == EVERYBODY and not others:
@@ -174,13 +176,13 @@ def lacking_for(core: CoalitionCore, made: Made, to: str) -> dict[str, Lacking]:
     }
 
 
-def merged(lacks: Iterable[Lacking]) -> Lacking:
+def merged(lacks: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     """All reasons against several copies."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, lacks), strict=True)
-    return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
+    return ReleaseNeeds(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 
 
-def _changed(core: CoalitionCore, made: Made) -> str:
+def _changed(core: CoalitionCore, made: VersionRecord) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, made.header.governance
     permit = holdings.get(made.body.permit, Permit)
@@ -204,7 +206,9 @@ def _changed(core: CoalitionCore, made: Made) -> str:
     return ""
 
 
-def _list_changed(core: CoalitionCore, made: Made, input_lists: set[str], of_extract: set[str]) -> str:
+def _list_changed(
+    core: CoalitionCore, made: VersionRecord, input_lists: set[str], of_extract: set[str]
+) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
@@ -228,12 +232,12 @@ def _list_changed(core: CoalitionCore, made: Made, input_lists: set[str], of_ext
     return ""
 
 
-def _lists(made: Made) -> set[str]:
+def _lists(made: VersionRecord) -> set[str]:
     restrictions = made.header.governance.restrictions if made.header.governance is not None else ()
     return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
 
 
-def _lists_of_extract(core: CoalitionCore, made: Made) -> set[str]:
+def _lists_of_extract(core: CoalitionCore, made: VersionRecord) -> set[str]:
     """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
     permit = core.holdings.get(made.body.permit, Permit) if is_answer(made.body.asset) else None
     terms = (
@@ -242,7 +246,7 @@ def _lists_of_extract(core: CoalitionCore, made: Made) -> set[str]:
     return {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
 
 
-def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, Made]]:
+def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, VersionRecord]]:
     heads = (
         (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
     )
@@ -250,7 +254,7 @@ def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[Coalition
     return sorted(found, key=lambda pair: pair[1].body.generation)[-1:]
 
 
-def _differ(one: Made, other: Made) -> bool:
+def _differ(one: VersionRecord, other: VersionRecord) -> bool:
     if other.body.content.salted and other.body.subjects is not None:
         # Salted digests always differ. All versions of a list have their index under one key.
         return one.body.subjects != other.body.subjects

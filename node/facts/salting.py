@@ -17,11 +17,11 @@ from comity.protocol.deciding.editions import Edition
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.writing.verified import VerifiedRecord
 
-Permitted = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
+PermittedIntent = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
 """A step in one of its coalitions."""
 
 
-def salted_outputs(step: Sequence[Permitted]) -> set[str]:
+def salted_outputs(step: Sequence[PermittedIntent]) -> set[str]:
     """The outputs that a store salts if it can: also those of a checked class that no member may get today.
 
     All outputs of pooled queries are salted: a few counts are easy to guess.
@@ -35,7 +35,7 @@ def salted_outputs(step: Sequence[Permitted]) -> set[str]:
     }
 
 
-def needs_salt(step: Sequence[Permitted], asset: str) -> bool:
+def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Whether an output may only be recorded with a salted digest: it is sealed, or its copy would wait."""
     has_partners = not all(core.is_alone for core, _, _ in step)
     return any(
@@ -45,7 +45,7 @@ def needs_salt(step: Sequence[Permitted], asset: str) -> bool:
     )
 
 
-def hides_discarded(step: Sequence[Permitted], asset: str) -> bool:
+def hides_discarded(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Whether the digest of data that are not kept, such as an extract, could give a salted version away."""
     if asset in salted_outputs(step):
         return True
@@ -56,7 +56,7 @@ def hides_discarded(step: Sequence[Permitted], asset: str) -> bool:
     )
 
 
-def _outputs(step: Sequence[Permitted]) -> Iterator[tuple[CoalitionCore, PermittedClass]]:
+def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, PermittedClass]]:
     """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
 
     A version has one digest in all coalitions. Those with partners decide, because their members see it.

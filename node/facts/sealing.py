@@ -15,7 +15,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
 from comity.node.facts.assets import ADOPTION
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.versions import with_twins
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import PublicKey
@@ -37,7 +37,7 @@ def seals(core: CoalitionCore, asset: str, state: GovernanceState | None) -> boo
     return any(class_within(inner, outer) for inner in classes for outer in sealed)
 
 
-def must_be_sealed(core: CoalitionCore, made: Made) -> bool:
+def must_be_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
     """Whether a policy in force seals a version, in any coalition that has a record of it."""
     if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
         return False
@@ -46,12 +46,12 @@ def must_be_sealed(core: CoalitionCore, made: Made) -> bool:
     )
 
 
-def is_sealed(core: CoalitionCore, made: Made) -> bool:
+def is_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
     """Whether a version was written sealed, or may have been sealed in place."""
     return bool(made.body.seal) or must_be_sealed(core, made)
 
 
-def with_same_bytes(core: CoalitionCore, made: Made) -> list[Made]:
+def with_same_bytes(core: CoalitionCore, made: VersionRecord) -> list[VersionRecord]:
     """The other versions of a slot whose records have the digest of one."""
     body, slot = made.body, (made.member, made.body.asset, made.body.partition)
     near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
@@ -74,7 +74,7 @@ def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[
 
 def inputs_permitted(
     core: CoalitionCore, intent: VerifiedRecord[Intent], classes: Iterable[PermittedClass]
-) -> Iterator[tuple[CoalitionCore, Made]]:
+) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
     """The versions that some permitted outputs read, each with its coalition, also those that have crossed."""
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:

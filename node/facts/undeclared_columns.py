@@ -16,7 +16,7 @@ import msgspec
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import (
     EVERY,
-    Classed,
+    ColumnsByLabel,
     inherited,
     listing,
     naming,
@@ -180,7 +180,7 @@ def _of_version(core: CoalitionCore, made: VerifiedRecord[Actuation], names: set
     return _by_key(classes_of_version(core, made))
 
 
-def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Classed:
+def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> ColumnsByLabel:
     """The classes that follow from the columns of a version, under today's policies."""
     governance, state = core.holdings.governance(), version.header.governance
     if governance is None or state is None:
@@ -194,7 +194,7 @@ def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) 
     return inherited(governance, [Input(version, state)], {asked.id: asked, permit.id: permit})
 
 
-def _by_key(classed: Classed) -> dict[bytes, str]:
+def _by_key(classed: ColumnsByLabel) -> dict[bytes, str]:
     """A class that every column has stays with the declared ones, so it is left out."""
     return {key: label[0] for label in sorted(classed) for key in classed[label] if key != EVERY}
 

@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse, version_named
 from comity.attestation.judgement.lineage import actuation_problem
-from comity.attestation.judgement.reporting_rights import Speakers, may_report
+from comity.attestation.judgement.reporting_rights import ReportingRights, may_report
 from comity.attestation.judgement.tally import permit_problem
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import weighed
@@ -141,7 +141,7 @@ def report_counts(core: CoalitionCore, report: AnyRecord, made: AnyRecord) -> bo
     if governance is None:
         return False
     _, links = adverse_to({made.id}, core.holdings)
-    speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
+    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
     return may_report(report, made, speakers)
 
 

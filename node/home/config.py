@@ -42,7 +42,7 @@ from comity.protocol.writing.toml_document import (
     Field,
     MisfitError,
     TomlDocument,
-    Written,
+    TomlFormat,
     fields_of,
     parse_toml,
 )
@@ -145,9 +145,9 @@ def _verifier_key(value: Any) -> str:
 class NamedWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
-    key: Annotated[str, Written("the verifier key of the witness", _verifier_key)]
-    url: Annotated[str, Written(WEBHOOK_FORM, _url)]
-    monitor: Annotated[str, Written(WEBHOOK_FORM, _or_empty(webhook_url))] = ""
+    key: Annotated[str, TomlFormat("the verifier key of the witness", _verifier_key)]
+    url: Annotated[str, TomlFormat(WEBHOOK_FORM, _url)]
+    monitor: Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url))] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,20 +158,20 @@ class _Example:
 
 
 _PATH_FORM: Final = f"of at most {PATH_BYTES_MAX} bytes"
-_PathText: TypeAlias = Annotated[str, Written(f"the path of a file, {_PATH_FORM}", _or_empty(_path))]
-_PemPath: TypeAlias = Annotated[str, Written(f"the path of a file in PEM, {_PATH_FORM}", _or_empty(_path))]
-_Loopback: TypeAlias = Annotated[str, Written(LOOPBACK_FORM, _or_empty(loopback_address))]
+_PathText: TypeAlias = Annotated[str, TomlFormat(f"the path of a file, {_PATH_FORM}", _or_empty(_path))]
+_PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path of a file in PEM, {_PATH_FORM}", _or_empty(_path))]
+_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
 _Words: TypeAlias = Annotated[
-    tuple[str, ...], Written(f"a list of at most {NAMES_MAX} texts", _listed(_word, "texts"))
+    tuple[str, ...], TomlFormat(f"a list of at most {NAMES_MAX} texts", _listed(_word, "texts"))
 ]
 _WaitSeconds: TypeAlias = Annotated[
-    int, msgspec.Meta(ge=0, le=WAIT_S_MAX), Written(f"an integer from 0 to {WAIT_S_MAX}")
+    int, msgspec.Meta(ge=0, le=WAIT_S_MAX), TomlFormat(f"an integer from 0 to {WAIT_S_MAX}")
 ]
 _Peer: TypeAlias = Annotated[
-    SpiffeId, Written("the SPIFFE id of a node, e.g. `spiffe://clinic-south.example/node/n1`")
+    SpiffeId, TomlFormat("the SPIFFE id of a node, e.g. `spiffe://clinic-south.example/node/n1`")
 ]
 _PeerAddresses: TypeAlias = Annotated[
-    tuple[str, ...], Written(f"a list of 1 to {ADDRESSES_MAX} addresses: {FORM}", _addresses)
+    tuple[str, ...], TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses: {FORM}", _addresses)
 ]
 
 
@@ -188,23 +188,23 @@ class Config:
 
     member: Annotated[
         MemberId,
-        Written("the organization's domain in lower case, e.g. `clinic-north.example`"),
+        TomlFormat("the organization's domain in lower case, e.g. `clinic-north.example`"),
         "The organization that this node belongs to.",
     ]
     node: Annotated[
         SpiffeId,
-        Written("a SPIFFE id under the organization, e.g. `spiffe://clinic-north.example/node/n1`"),
+        TomlFormat("a SPIFFE id under the organization, e.g. `spiffe://clinic-north.example/node/n1`"),
         "The name of this node, as in its certificate.",
     ]
     listen: Annotated[
         str,
-        Written(FORM, _listen),
+        TomlFormat(FORM, _listen),
         "The address on which the node listens for other nodes. Only this machine can reach 127.0.0.1.",
         'With "" the node opens no port for other nodes, and only dials out.',
     ] = "/ip4/127.0.0.1/tcp/4001"
     proxy: Annotated[
         str,
-        Written("http://HOST:PORT or http://USER@HOST:PORT", _proxy),
+        TomlFormat("http://HOST:PORT or http://USER@HOST:PORT", _proxy),
         "The HTTP proxy through which the node connects to other nodes, except to hosts in NO_PROXY.",
         "Without it, the node connects directly, and uses HTTPS_PROXY only if that fails or takes over a second.",
         _Example("http://comity@proxy.clinic-north.example:3128"),
@@ -216,27 +216,27 @@ class Config:
     ] = ""
     security: Annotated[
         Security,
-        Written('"noise" or "tls"'),
+        TomlFormat('"noise" or "tls"'),
         'The encryption of connections between nodes: "noise", or "tls" if all nodes use it.',
     ] = "noise"
     gossip: Annotated[
         bool,
-        Written("true or false"),
+        TomlFormat("true or false"),
         "Announce new records by gossip. Without gossip, they reach other nodes some seconds later.",
     ] = True
     store: Annotated[
         Path,
-        Written(f"the path of a file, {_PATH_FORM}", _path),
+        TomlFormat(f"the path of a file, {_PATH_FORM}", _path),
         "The file that holds all records, relative to the node directory. One process uses it at a time.",
     ] = Path("store.sqlite3")
     log_level: Annotated[
         LogLevel,
-        Written('"debug", "info", "warning" or "error"'),
+        TomlFormat('"debug", "info", "warning" or "error"'),
         'The lowest level that is logged: "debug", "info", "warning" or "error".',
     ] = "info"
     log_format: Annotated[
         LogFormat,
-        Written('"auto", "json" or "words"'),
+        TomlFormat('"auto", "json" or "words"'),
         'The format of log lines: "json", "words", or "auto": words on a terminal, JSON elsewhere.',
     ] = "auto"
     metrics_listen: Annotated[
@@ -246,7 +246,7 @@ class Config:
     ] = ""
     purpose: Annotated[
         str,
-        Written(
+        TomlFormat(
             "a name of lower-case letters, digits and underscores, as the coalition's policy lists it", _code
         ),
         "The purpose of steps that do not name one.",
@@ -254,20 +254,20 @@ class Config:
     ] = ""
     automation: Annotated[
         bytes | None,
-        Written(f"{DIGEST}: the id of a credential", digest_of),
+        TomlFormat(f"{DIGEST}: the id of a credential", digest_of),
         "The credential for runs without a ticket of a person or an agent, such as schedules.",
         _Example("0" * 64),
     ] = None
     withheld_days: Annotated[
         int,
         msgspec.Meta(ge=1, le=WITHHELD_DAYS_MAX),
-        Written(f"an integer from 1 to {WITHHELD_DAYS_MAX}"),
+        TomlFormat(f"an integer from 1 to {WITHHELD_DAYS_MAX}"),
         "The days for which `comity withheld` lists the values of filtered rows. Then only their number is kept.",
         _Example(30),
     ] = 30
     require_published_rules: Annotated[
         bool,
-        Written("true or false"),
+        TomlFormat("true or false"),
         "Fail a step if its project has edited rules that would withhold more from it, until `comity policy publish`.",
         "Otherwise the step only warns. `comity init` turns this on.",
         _Example(value=True),
@@ -286,26 +286,26 @@ class Config:
     ] = ""
     page_address: Annotated[
         str,
-        Written(PAGE_FORM, _or_empty(page_origin)),
+        TomlFormat(PAGE_FORM, _or_empty(page_origin)),
         "The address at which your TLS proxy serves the web page. Without it, only this machine can open the page.",
         _Example("https://comity.clinic-north.example"),
     ] = ""
     page_session_hours: Annotated[
         int,
         msgspec.Meta(ge=1, le=SESSION_HOURS_MAX),
-        Written(f"an integer from 1 to {SESSION_HOURS_MAX}"),
+        TomlFormat(f"an integer from 1 to {SESSION_HOURS_MAX}"),
         "The hours for which a browser stays signed in. Then the person needs a new link, or logs in again.",
         _Example(8),
     ] = 8
     login_issuer: Annotated[
         str,
-        Written(WEBHOOK_FORM, _or_empty(webhook_url)),
+        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
         "The issuer of the OpenID Connect provider at which people log in to the web page. Off if it is not set.",
         _Example("https://login.clinic-north.example/realms/staff"),
     ] = ""
     login_client_id: Annotated[
         str,
-        Written("a text", _or_empty(_word)),
+        TomlFormat("a text", _or_empty(_word)),
         "The page's client at the provider. Register the page's address with `/login` as its redirect URI.",
         _Example("comity"),
     ] = ""
@@ -327,26 +327,26 @@ class Config:
     ] = ()
     login_groups_claim: Annotated[
         str,
-        Written("the name of a claim", _or_empty(_word)),
+        TomlFormat("the name of a claim", _or_empty(_word)),
         "The claim that lists a person's groups, in the ID token or in the provider's user information.",
         _Example("groups"),
     ] = "groups"
     login_everybody: Annotated[
         bool,
-        Written("true or false"),
+        TomlFormat("true or false"),
         "Let in everybody whom the provider lets use this client.",
         _Example(value=False),
     ] = False
     login_recheck_s: Annotated[
         int,
         msgspec.Meta(ge=2, le=3_600),
-        Written("an integer from 2 to 3600"),
+        TomlFormat("an integer from 2 to 3600"),
         "A session ends this many seconds after the provider has last confirmed the person.",
         _Example(300),
     ] = 300
     notify_webhook: Annotated[
         str,
-        Written(WEBHOOK_FORM, _or_empty(webhook_url)),
+        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
         "The URL to which the node posts events about waiting steps, refusals and invalidated versions.",
         _Example("https://alerts.clinic-north.example/comity"),
     ] = ""
@@ -357,7 +357,7 @@ class Config:
     ] = ""
     openlineage_url: Annotated[
         str,
-        Written(WEBHOOK_FORM, _or_empty(webhook_url)),
+        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
         "The URL that gets OpenLineage events about the steps of this node. Off if it is not set.",
         _Example("https://lineage.clinic-north.example/api/v1/lineage"),
     ] = ""
@@ -368,13 +368,13 @@ class Config:
     ] = ""
     workers_listen: Annotated[
         str,
-        Written(BIND_FORM, _or_empty(bind_address)),
+        TomlFormat(BIND_FORM, _or_empty(bind_address)),
         "The address at which workers on other hosts or of other users reach this node over TLS. Off if not set.",
         _Example("0.0.0.0:8411"),
     ] = ""
     workers_names: Annotated[
         tuple[str, ...],
-        Written(f"a list of at most {NAMES_MAX} host names and IP addresses", _listed(host_name, "names")),
+        TomlFormat(f"a list of at most {NAMES_MAX} host names and IP addresses", _listed(host_name, "names")),
         "The names by which workers reach the node. New workers get the first name.",
         _Example(("node.clinic-north.example",)),
     ] = ()
@@ -393,7 +393,7 @@ class Config:
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
-        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
+        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
         "The data that agents may ask for, relative to the node directory. The node only reads it.",
         "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
         "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
@@ -402,7 +402,7 @@ class Config:
     ] = ()
     agents_results: Annotated[
         str,
-        Written(f"the path of a folder, {_PATH_FORM}", _or_empty(_path)),
+        TomlFormat(f"the path of a folder, {_PATH_FORM}", _or_empty(_path)),
         "The folder for the tables that agents write. Under systemd, add it to `ReadWritePaths`.",
         _Example("/srv/drafts"),
     ] = ""
@@ -414,27 +414,27 @@ class Config:
     agents_seconds: Annotated[
         int,
         msgspec.Meta(ge=1, le=3_600),
-        Written("an integer from 1 to 3600"),
+        TomlFormat("an integer from 1 to 3600"),
         "The time limit of one query, in seconds.",
         _Example(30),
     ] = 30
     agents_memory_mb: Annotated[
         int,
         msgspec.Meta(ge=64, le=1_048_576),
-        Written("an integer from 64 to 1048576"),
+        TomlFormat("an integer from 64 to 1048576"),
         "DuckDB's memory limit for one query, in megabytes. Its process may take twice as much, plus 512.",
         _Example(1_024),
     ] = 1_024
     agents_days: Annotated[
         int,
         msgspec.Meta(ge=8, le=WITHHELD_DAYS_MAX),
-        Written(f"an integer from 8 to {WITHHELD_DAYS_MAX}"),
+        TomlFormat(f"an integer from 8 to {WITHHELD_DAYS_MAX}"),
         "The days for which the node keeps the requests of agents, with their SQL. Backups include them.",
         _Example(400),
     ] = 400
     results_data: Annotated[
         tuple[str, ...],
-        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
+        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
         "The folders with the results that officers look at before they approve, relative to the node directory.",
         "The node also searches the folders that you have named for agents.",
         _Example(("/srv/data",)),
@@ -446,19 +446,19 @@ class Config:
     ] = ""
     results_seconds: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
-        Written("an integer from 1 to 3600"),
+        TomlFormat("an integer from 1 to 3600"),
         "The time limit for counting a result's rows, in seconds. If it is not set, the limit for agents applies.",
         _Example(30),
     ] = None
     results_memory_mb: Annotated[
         Annotated[int, msgspec.Meta(ge=64, le=1_048_576)] | None,
-        Written("an integer from 64 to 1048576"),
+        TomlFormat("an integer from 64 to 1048576"),
         "The memory limit for counting a result's rows, in megabytes. If it is not set, the limit for agents applies.",
         _Example(1_024),
     ] = None
     witness_outside: Annotated[
         tuple[NamedWitness, ...],
-        Written(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
+        TomlFormat(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
         "Witnesses that cosign this node's log in each coalition (C2SP tlog-witness), and may publish its checkpoints.",
         "Give each one's verifier key and submission prefix. Add `monitor` if its monitoring prefix is another URL.",
         _Example(
@@ -472,7 +472,7 @@ class Config:
     ] = ()
     witness_partners: Annotated[
         bool,
-        Written("true or false"),
+        TomlFormat("true or false"),
         "Let the members of your other coalitions cosign the log of your coalition of one.",
         "They learn the name of that log, and its size at each checkpoint.",
         _Example(value=False),
@@ -549,7 +549,7 @@ def settings() -> Iterator[Setting]:
     for setting in fields(Config):
         if setting.name == "peers":
             yield Setting(
-                "peers", '"NODE"', Written.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
+                "peers", '"NODE"', TomlFormat.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
             )
             continue
         known, (*above, key) = fields_of(Config)[setting.name], _key(setting.name)
@@ -558,7 +558,7 @@ def settings() -> Iterator[Setting]:
         yield Setting(
             table="".join(above),
             key=key,
-            form=Written.of(known.form).wanted,
+            form=TomlFormat.of(known.form).wanted,
             meaning=" ".join(note for note in notes if isinstance(note, str)),
             default=literal(setting.default) if setting.default not in (MISSING, None, "", ()) else "",
             example="" if example == setting.default else literal(example),

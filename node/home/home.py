@@ -36,7 +36,7 @@ _IGNORE: Final = b"*\n"
 """With it, a `.gitignore` leaves out everything in its folder, and itself."""
 
 
-class Inside:
+class SubPath:
     """An attribute that is a file or a folder below the `path` of its object."""
 
     def __init__(self, name: str) -> None:
@@ -47,7 +47,7 @@ class Inside:
         return path / self.name
 
 
-class _OfCoalition(Inside):
+class _OfCoalition(SubPath):
     """An attribute that is a file or a folder in the `folder` of a home's coalition."""
 
     def __get__(self, owner: Home, _kind: object = None) -> Path:
@@ -69,46 +69,46 @@ class Home:
     within: str = ""
     undecided: ComityError | None = field(default=None, compare=False)
 
-    further = Inside("coalitions")
-    config = Inside("node.toml")
-    keys = Inside("keys")
-    tokens = Inside("tokens")
-    socket = Inside("node.sock")
-    process_lock = Inside(LOCK_FILE)
+    further = SubPath("coalitions")
+    config = SubPath("node.toml")
+    keys = SubPath("keys")
+    tokens = SubPath("tokens")
+    socket = SubPath("node.sock")
+    process_lock = SubPath(LOCK_FILE)
     """Locked as long as the node's process runs, also before it answers."""
-    partner_assets = Inside("assets-of-partners.json")
+    partner_assets = SubPath("assets-of-partners.json")
     """In a home with several coalitions: the assets of partners, in case a coalition cannot be opened."""
-    card = Inside("card.toml")
+    card = SubPath("card.toml")
     """The file that others need to take this node into a coalition: names, public keys and addresses."""
-    signed_successors = Inside("signed-successors.json")
+    signed_successors = SubPath("signed-successors.json")
     """Says which successor of each epoch this organization has signed here, so that it never signs two."""
-    invitations = Inside("invitations")
+    invitations = SubPath("invitations")
     """A folder for each invitation that this node has made or accepted. It holds no secret, and is in no backup."""
-    governed = Inside("governed.json")
+    governed = SubPath("governed.json")
     """The patterns of assets that signed policy governs, for programs that run while the node does not."""
-    observed = Inside(OBSERVED_FILE)
+    observed = SubPath(OBSERVED_FILE)
     """The patterns of the assets under observation."""
-    given_away = Inside("given-away")
+    given_away = SubPath("given-away")
     """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
-    workers = Inside("workers")
+    workers = SubPath("workers")
     """A file for each worker's token, with its digest and its bounds, and the certificates of their port."""
-    worker_authority = Inside("workers/authority.cert")
+    worker_authority = SubPath("workers/authority.cert")
     """The node's own certificate authority for workers: its private key and its certificate."""
-    worker_server = Inside("workers/server.cert")
+    worker_server = SubPath("workers/server.cert")
     """The certificate that the node shows to workers, and its private key."""
-    agent_requests = Inside("agents.sqlite3")
+    agent_requests = SubPath("agents.sqlite3")
     """Everything that agents have asked."""
-    extracts = Inside("extracts")
+    extracts = SubPath("extracts")
     """The extracts that agents are querying."""
-    pooling = Inside("pooling")
+    pooling = SubPath("pooling")
     """The offers, the answers and the pooled figures, and the memory of earlier answers."""
-    data_secret = Inside("keys/data.secret")
+    data_secret = SubPath("keys/data.secret")
     """The secret from which the key of each index of subjects is derived. The first index makes it."""
-    devices = Inside("keys/devices.json")
+    devices = SubPath("keys/devices.json")
     """The addresses of the organization's keys that are in no file."""
-    salt_secret = Inside("keys/salt.secret")
+    salt_secret = SubPath("keys/salt.secret")
     """The secret from which salts are derived, if the key that signs is in no file."""
-    logs = Inside("logs")
+    logs = SubPath("logs")
 
     coalition = _OfCoalition(COALITION_FILE)
     left = _OfCoalition("left")

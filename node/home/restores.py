@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.node.core.restored_credentials import Restore, Restored
+from comity.node.core.restored_credentials import Restore, RestoreState
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
 from comity.node.messages.escaping import word
@@ -60,7 +60,7 @@ def renewing(home: Home) -> str:
     return f"comity key renew --home {word(home.path.absolute())}"
 
 
-def follow_restores(restored: Restored, home: Home) -> None:
+def follow_restores(restored: RestoreState, home: Home) -> None:
     """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
     if read_restores(home):
         restored.read, restored.command = partial(read_restores, home), confirming(home)

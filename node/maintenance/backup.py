@@ -77,11 +77,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     files: dict[str, FileEntry]
 
 
-Told = Callable[[str], None]
+OnStage = Callable[[str], None]
 
 
 def write_backup(
-    home: Home, target: Path, *, force: bool = False, new_secret: bool = False, told: Told = lambda _: None
+    home: Home, target: Path, *, force: bool = False, new_secret: bool = False, told: OnStage = lambda _: None
 ) -> Manifest:
     """Write a backup of a home into one file that only the owner can read. The node may run.
 
@@ -212,7 +212,7 @@ def _add(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[byt
 # Reading
 
 
-def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Manifest:
+def unpack_backup(source: Path, home: Home, told: OnStage = lambda _: None) -> Manifest:
     """Unpack a backup into a new home. The home then still lacks tokens and a key for its records.
 
     The store, the webhook's secret and the token for OpenLineage are put into the home, wherever the settings had them.

@@ -113,10 +113,10 @@ def _newest(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
 
 def _end_undecided(core: CoalitionCore) -> None:
     """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
-    for pursuit in core.requester.under_way():
-        intent = pursuit.intent.id
+    for tracked in core.requester.under_way():
+        intent = tracked.intent.id
         others = [(each, i, each.store.intent(i)) for each, i in together(core, intent) if i != intent]
-        if pursuit.standing not in UNDECIDED or not others:
+        if tracked.standing not in UNDECIDED or not others:
             continue
         if any(row is None for *_, row in others):
             # A coalition that is not open may have the intent.

@@ -28,7 +28,7 @@ from comity.protocol.writing.toml_document import TomlDocument
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class CheckedHome:
     """A home whose node can start.
 
     Attributes:
@@ -41,7 +41,7 @@ class Checked:
     warnings: tuple[str, ...] = ()
 
 
-def check_home(home: Home) -> Checked:
+def check_home(home: Home) -> CheckedHome:
     """Check the files of a home.
 
     Raises:
@@ -62,7 +62,7 @@ def check_home(home: Home) -> Checked:
         raise document.error(("store",), f"there is no folder {folder}")
     _compare_card(home, config, document)
     if not home.coalitions():
-        return Checked(config, None, warnings)
+        return CheckedHome(config, None, warnings)
     for error in unreadable(home).values():
         raise error
     files: list[CoalitionFile] = []
@@ -75,7 +75,9 @@ def check_home(home: Home) -> Checked:
     _compare_members(files, config, document)
     # The settings are for all coalitions, so it is enough that one knows a name.
     purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
-    return Checked(config, files[0], (*min(purposes, key=len), *_peer_warnings(files, document), *warnings))
+    return CheckedHome(
+        config, files[0], (*min(purposes, key=len), *_peer_warnings(files, document), *warnings)
+    )
 
 
 def _require_there(home: Home) -> None:

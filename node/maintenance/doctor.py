@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from comity.node.client.coalition_choice import Belonging, label, present
+from comity.node.client.coalition_choice import HomeCoalition, label, present
 from comity.node.clock import Clock
 from comity.node.coalition.memberships import belongings, problems
 from comity.node.home.home import Home
@@ -38,7 +38,7 @@ _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
 
 def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
-    every: dict[Home, Belonging] = {}
+    every: dict[Home, HomeCoalition] = {}
     out: dict[Home, tuple[str, str]] = {}
     # The checks of the files say what is wrong with them.
     with suppress(ConfigError, OSError):

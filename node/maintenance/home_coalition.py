@@ -64,7 +64,7 @@ def keep_coalition(home: Home, file: CoalitionFile) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
+class GovernanceRecords:
     """The governance records that a node holds of its coalition.
 
     Attributes:
@@ -82,7 +82,7 @@ class Learned:
     addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
 
     @classmethod
-    def by(cls, core: CoalitionCore) -> Learned | None:
+    def by(cls, core: CoalitionCore) -> GovernanceRecords | None:
         """Read the records from a core. None while the newest epoch's taxonomy or policies are missing.
 
         Runs in the worker's thread.
@@ -103,7 +103,7 @@ class Learned:
         return cls(holdings.epoch_records(), *records, stated_addresses(core))
 
 
-def continued(file: CoalitionFile, learned: Learned) -> CoalitionFile:
+def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
     """Return a coalition file with the newer epochs that a node has learned, and with nodes and keys that it lacks.
 
     Drafts take the keys of nodes from the file, and a node takes part in ballots only under a key that it has.
@@ -181,7 +181,7 @@ def _node(certificate: SignedRecord) -> NodeEntry:
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 
-def bring_up_to_date(home: Home, learned: Learned) -> bool:
+def bring_up_to_date(home: Home, learned: GovernanceRecords) -> bool:
     """Write what a node has learned into its home. Return whether anything was new.
 
     Raises:

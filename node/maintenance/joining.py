@@ -23,7 +23,7 @@ from comity.protocol.errors import ConfigError, VerificationError
 
 
 @dataclass(frozen=True, slots=True)
-class Unsigned:
+class UnsignedEpoch:
     """An epoch in a coalition file that cannot be joined yet.
 
     Attributes:
@@ -45,7 +45,7 @@ class Unsigned:
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinResult:
     """The result of joining a coalition.
 
     Attributes:
@@ -59,13 +59,13 @@ class Joined:
 
     file: CoalitionFile
     changed: bool
-    left: Unsigned | None
+    left: UnsignedEpoch | None
     told: bool
     problem: str
     is_further: bool
 
 
-def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
+def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResult:
     """Check a coalition file, and take its records into the home, except an epoch that lacks signatures.
 
     Raises:
@@ -108,7 +108,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
     # This follows the writing: a node that begins to start later reads the new files.
     hand.await_start()
     told, problem = _tell_node(client, merged)
-    return Joined(merged, changed, left, told, problem, is_further=is_new and bool(hand.home.within))
+    return JoinResult(merged, changed, left, told, problem, is_further=is_new and bool(hand.home.within))
 
 
 def _is_broken(home: Home) -> bool:
@@ -133,7 +133,7 @@ def merged_records(held: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
     return CoalitionFile(file.name, file.made, file.members, (*founded, *more))
 
 
-def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> Unsigned | None:
+def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> UnsignedEpoch | None:
     missing = draft_unsigned(file)
     if file.draft is None or not missing:
         return None
@@ -144,7 +144,7 @@ def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> Unsig
     if others:
         steps.append(f"send {path} to {', '.join(others)}, to sign with comity coalition sign")
     steps.append(f"comity coalition join {word(path)} --home {hand.home.word}")
-    return Unsigned(file.draft.header.number, missing, f"Next: {'; then '.join(steps)}")
+    return UnsignedEpoch(file.draft.header.number, missing, f"Next: {'; then '.join(steps)}")
 
 
 def _tell_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:

@@ -54,7 +54,7 @@ ALL: Final = "all"
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class KeyTheft:
     """A theft of the node's keys.
 
     Attributes:
@@ -65,7 +65,7 @@ class Taken:
 
 
 @dataclass(frozen=True, slots=True)
-class Renewed:
+class KeyRenewal:
     """The records that were signed for new keys, and what is left to do.
 
     Attributes:
@@ -94,7 +94,7 @@ class Renewed:
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class RecordsInForce:
     """The records of an organization that have neither ended nor been revoked.
 
     Attributes:
@@ -112,8 +112,8 @@ def renew(
     *,
     days: int,
     again: Sequence[str] = (),
-    taken: Taken | None = None,
-) -> Renewed:
+    taken: KeyTheft | None = None,
+) -> KeyRenewal:
     """Give a home's node new keys, in all of its coalitions. The old ones work until its next start.
 
     With `again`, a node whose certificate counts keeps its keys.
@@ -146,12 +146,12 @@ def renew(
     seeds = {name: _seed(_next(hand.home, name, taken)) for name in names}
     staged = {name: SigningKey.from_seed(seed) for name, seed in seeds.items()}
     newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
-    signed: list[_Signed] = []
+    signed: list[_RenewalRecords] = []
     for within, author in authors.items():
         kept = valid[within] if keeps else None
         certificate = kept or certify(author, newer, now(), days=days, number=sequence_number())
         own = [record for record in wanted if record.header.coalition == author.coalition]
-        records = Held(held[within].counting, own)
+        records = RecordsInForce(held[within].counting, own)
         signed.append(_sign(within, author, (card, newer), certificate, records, taken))
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
@@ -163,7 +163,7 @@ def renew(
     _put_in_place(hand.home, names, taken)
     anew = {was: new for each in signed for was, new in each.anew.items()}
     automation = anew.get(hand.config().automation or b"")
-    return Renewed(
+    return KeyRenewal(
         bool(staged),
         signed[0].certificate,
         again=tuple(anew.values()),
@@ -178,7 +178,7 @@ def renew(
 
 
 @dataclass(frozen=True, slots=True)
-class _Signed:
+class _RenewalRecords:
     """The records for new keys in one coalition. `anew` are by the ids of the records that they replace."""
 
     certificate: SignedRecord
@@ -191,9 +191,9 @@ def _sign(
     author: Author,
     cards: tuple[Card, Card],
     certificate: SignedRecord,
-    held: Held,
-    taken: Taken | None,
-) -> _Signed:
+    held: RecordsInForce,
+    taken: KeyTheft | None,
+) -> _RenewalRecords:
     """Sign the records of one coalition for the newer of two cards.
 
     Args:
@@ -214,7 +214,7 @@ def _sign(
         back = tuple(
             revocation_of(author, r, "key_stolen", taken.since) for r in (*certificates, *under_old_keys)
         )
-    return _Signed(certificate, anew, back)
+    return _RenewalRecords(certificate, anew, back)
 
 
 def _newer_card(
@@ -265,7 +265,7 @@ def _seed(path: Path) -> bytes:
     return load_seed(path) if path.exists() else secrets.token_bytes(SEED_BYTES)
 
 
-def _stage(home: Home, seeds: Mapping[str, bytes], taken: Taken | None) -> None:
+def _stage(home: Home, seeds: Mapping[str, bytes], taken: KeyTheft | None) -> None:
     """Write new keys beside the old ones."""
     for name, seed in seeds.items():
         path = _next(home, name, taken)
@@ -275,7 +275,7 @@ def _stage(home: Home, seeds: Mapping[str, bytes], taken: Taken | None) -> None:
             create_key(path, seed=seed)
 
 
-def _next(home: Home, name: str, taken: Taken | None) -> Path:
+def _next(home: Home, name: str, taken: KeyTheft | None) -> Path:
     """Return the file of a new key before it replaces the old one.
 
     After a theft it is another file: the thief may also have a key that an earlier renewal had left beside the old one.
@@ -283,7 +283,7 @@ def _next(home: Home, name: str, taken: Taken | None) -> Path:
     return home.key(f"{name}.next" if taken is None else f"{name}.after-theft")
 
 
-def _keep_for_ballots(home: Home, taken: Taken | None) -> None:
+def _keep_for_ballots(home: Home, taken: KeyTheft | None) -> None:
     """Keep the old key of the node: the newest epoch may name it for ballots, or a draft of the next one.
 
     After a theft, remove all earlier keys.
@@ -301,7 +301,7 @@ def _keep_for_ballots(home: Home, taken: Taken | None) -> None:
         write_companion(kept, key.public)
 
 
-def _put_in_place(home: Home, names: Sequence[str], taken: Taken | None) -> None:
+def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> None:
     """Replace old keys by the new ones, and remove everything that is left of the old keys."""
     if names:
         _keep_for_ballots(home, taken)
@@ -316,7 +316,7 @@ def _put_in_place(home: Home, names: Sequence[str], taken: Taken | None) -> None
         companion(left).unlink(missing_ok=True)
 
 
-def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
+def _held(hand: Hand, file: CoalitionFile, member: str) -> RecordsInForce:
     directory = KeyDirectory()
     for epoch in file.epochs:
         directory.admit_members(epoch_of(epoch).members)
@@ -337,7 +337,7 @@ def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
         for r in found
         if r not in counting and r.id not in replaced and (r.header.kind, r.header.name) not in named
     ]
-    return Held(_in_force(counting, back), _in_force(void, back))
+    return RecordsInForce(_in_force(counting, back), _in_force(void, back))
 
 
 def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:

@@ -20,7 +20,7 @@ from comity.protocol.writing.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Replaced:
+class KeyReplacement:
     """The records that were signed to replace a key.
 
     Attributes:
@@ -37,7 +37,7 @@ class Replaced:
 
 def replace_key(
     hand: Hand, whose: str, new: Path | None, organization_key: KeyName | None, *, reason: str, since: int = 0
-) -> Replaced:
+) -> KeyReplacement:
     """Sign the records that all coalitions of the home need after the loss of a key. Nothing is published here.
 
     Args:
@@ -69,7 +69,7 @@ def replace_key(
     rooted = [record for record in lost if record.header.authority is None]
     delegated = {above.get(r.header.authority or b"", "its delegator") for r in lost if r not in rooted}
     authors = {record.id: replace(author, coalition=record.header.coalition) for record in lost}
-    return Replaced(
+    return KeyReplacement(
         revoked=tuple((r, revocation_of(authors[r.id], r, reason, since)) for r in lost),
         issued=tuple(signed_again(authors[r.id], r, old_keys, key) for r in rooted) if key else (),
         to_delegate=tuple(sorted(delegated)),

@@ -21,7 +21,7 @@ from comity.node.home.home import Home
 from comity.node.home.keystore import Passphrase
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.maintenance.new_home import NewHome, make_home
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.node.signing.hand import Hand, now, passphrase_from
 from comity.node.signing.publications import owner_policy_record
 from comity.protocol.bodies.governance import Taxonomy
@@ -91,7 +91,7 @@ def authority(
     Raises:
         ConfigError: the home belongs to no coalition, or a value is not valid.
     """
-    wish = Wish(
+    wish = CredentialOptions(
         subject=AUTOMATION,
         kind="automation",
         classes=wanted.classes,

@@ -47,7 +47,7 @@ READ_KEPT_MAX: Final = 65_536
 _STAY: Final = kinds_with("never_pruned")
 _TAKEN_BACK: Final = frozenset({"rolled_back", "quarantined"})
 
-Told = Callable[[str, int], object]
+OnPruneProgress = Callable[[str, int], object]
 """Receives progress: what is done, and how many records it has gone through."""
 
 
@@ -84,7 +84,7 @@ def open_store(path: Path) -> PrunedStore:
     return PrunedStore(path)
 
 
-def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None) -> Plan:
+def plan(store: PrunedStore, before: int, told: OnPruneProgress = lambda _text, _done: None) -> Plan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
     needed = _needed(store, before, told)
     newest, now, found = store.newest_rows(), SystemClock().now(), Plan(before)
@@ -141,7 +141,7 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
     return store.compact()
 
 
-def _needed(store: PrunedStore, before: int, told: Told) -> set[bytes]:
+def _needed(store: PrunedStore, before: int, told: OnPruneProgress) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)

@@ -17,7 +17,13 @@ from comity.attestation.policy.obligation_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.memberships import Membership, memberships
-from comity.node.core.restored_credentials import Restore, TakenBack, carried_over, taken_back_in, unconfirmed
+from comity.node.core.restored_credentials import (
+    Restore,
+    RevocationsByKey,
+    carried_over,
+    taken_back_in,
+    unconfirmed,
+)
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import Home
 from comity.node.home.restores import confirming, read_restores, undone_by, write_restores
@@ -155,7 +161,10 @@ def _holdings(membership: Membership, config: Config) -> Holdings:
 
 
 def _state(
-    restores: Sequence[Restore], taken: TakenBack, holdings: Holdings, record: VerifiedRecord[Credential]
+    restores: Sequence[Restore],
+    taken: RevocationsByKey,
+    holdings: Holdings,
+    record: VerifiedRecord[Credential],
 ) -> str:
     """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
     links, at, last = chain_of(record.id, holdings), now(), unconfirmed(restores)

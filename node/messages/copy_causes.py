@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from comity.attestation.machines.releasing import Lacking
+from comity.attestation.machines.releasing import ReleaseNeeds
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
@@ -73,7 +73,7 @@ def _version(made: Actuation) -> str:
     return f"version {made.generation} of {made.asset}" + (f"@{made.partition}" if made.partition else "")
 
 
-def copy_lacks(made: Actuation, member: str, lacks: Lacking, coalition: str = "") -> Iterator[TermForm]:
+def copy_lacks(made: Actuation, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[TermForm]:
     """The permissions that a copy for a member lacks, and what would help."""
     asset, to = made.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}

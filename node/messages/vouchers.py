@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from comity.protocol.writing.spelling import assets_as_written
 
 if TYPE_CHECKING:
-    from comity.attestation.judgement.recognition import Vouching
+    from comity.attestation.judgement.recognition import VouchedOrigins
     from comity.node.client.version_answers import VouchedData
 
 
-def vouched_rows(vouchings: Iterable[Vouching]) -> list[VouchedData]:
+def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
     return [
         {
             "asset": each.asset,

@@ -145,7 +145,7 @@ class IntentNews:
 
 
 @dataclass(frozen=True, slots=True)
-class _Told:
+class _LastNotification:
     """The last notification about something that waits: its event, what was missing, and who had declined."""
 
     event: Event
@@ -153,13 +153,13 @@ class _Told:
     declined: frozenset[str]
 
 
-def _told_of(row: Json) -> _Told:
+def _told_of(row: Json) -> _LastNotification:
     lacks = ",".join(sorted(f"{need['code']} {need['message']}" for need in row["needs"]))
     declined = (each["message"] for each in row.get("causes", ()) if each["code"] == "approval_declined")
-    return _Told("held" if row["standing"] == "held" else "waits", lacks, frozenset(declined))
+    return _LastNotification("held" if row["standing"] == "held" else "waits", lacks, frozenset(declined))
 
 
-_BEFORE: Final = _Told("waits", _UNASKED, frozenset())
+_BEFORE: Final = _LastNotification("waits", _UNASKED, frozenset())
 """Stands for a notification that an earlier process may have sent. It equals no notification of this process."""
 
 
@@ -172,7 +172,7 @@ class IntentChanges:
     """
 
     def __init__(self, waited: Iterable[str] = (), begun: Situation | None = None) -> None:
-        self._told: dict[str, _Told] = dict.fromkeys(waited, _BEFORE)
+        self._told: dict[str, _LastNotification] = dict.fromkeys(waited, _BEFORE)
         self._refused: set[str] | None = set(begun.refused) if begun is not None else None
         self._wrong: frozenset[str] | None = begun.wrong if begun is not None else None
 

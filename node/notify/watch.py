@@ -37,9 +37,9 @@ def stamp(core: CoalitionCore) -> bytes:
     for kind in kinds_with("shown"):
         newest = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=NEWEST)
         parts += [record.id for record in newest]
-    for pursuit in core.requester.under_way():
-        parts.append(f"{pursuit.intent.id.hex()} {pursuit.standing} {pursuit.asks}".encode())
-        parts.append(repr(pursuit.needs).encode())
+    for tracked in core.requester.under_way():
+        parts.append(f"{tracked.intent.id.hex()} {tracked.standing} {tracked.asks}".encode())
+        parts.append(repr(tracked.needs).encode())
     parts += [signature.value for draft in core.choosing.drafts for signature in draft.record.signatures]
     parts += [f"{held.run} {held.steps}".encode() for held in held_runs(core)]
     return sha256(b"\n".join(parts))

@@ -31,7 +31,7 @@ from comity.node.api.socket_server import open_port, serve
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
 from comity.node.core.agent_sql import statement_shown
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.approvers import approvals_by, held_by
 from comity.node.home.login_provider import RETURN_PATH, Provider
@@ -102,13 +102,13 @@ class SignedForm:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class ShownCoalition:
     """One coalition of a node, as the page shows it."""
 
     service: Service
     watch: Watch
     listens: Callable[[], tuple[str, ...]]
-    seen: Callable[[], Mapping[str, Seen]]
+    seen: Callable[[], Mapping[str, PeerConnection]]
     runners: Runners
     site: Site
     days: DecisionDays = field(default_factory=DecisionDays)
@@ -125,7 +125,7 @@ class Page:
         address: the URL of the page while it is served; else empty.
     """
 
-    coalitions: Mapping[str, Shown]
+    coalitions: Mapping[str, ShownCoalition]
     count: Callable[[str, int], None]
     public: str = ""
     sessions: Sessions = field(default_factory=lambda: Sessions(trio.current_time))
@@ -271,7 +271,7 @@ async def _require_here(service: Service, name: str) -> None:
         )
 
 
-def _shown(page: Shown) -> Operations:
+def _shown(page: ShownCoalition) -> Operations:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
     router = Operations(prefix="/api")
     service, core = page.service, page.service.core
@@ -338,7 +338,7 @@ def _shown(page: Shown) -> Operations:
     return router
 
 
-def _people(page: Shown, every: Mapping[str, Shown], sessions: Sessions) -> Operations:
+def _people(page: ShownCoalition, every: Mapping[str, ShownCoalition], sessions: Sessions) -> Operations:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
     router = Operations(prefix="/api")
     service, core = page.service, page.service.core

@@ -18,7 +18,7 @@ from comity.node.coalition.personal_names import looking_personal
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.fair_shares import fair_share
@@ -57,7 +57,9 @@ class Overview:
         self._last: dict[str, Any] = {}
         self._good_until = -float("inf")
 
-    async def shown(self, coalitions: Sequence[tuple[Service, Mapping[str, Seen]]]) -> dict[str, Any]:
+    async def shown(
+        self, coalitions: Sequence[tuple[Service, Mapping[str, PeerConnection]]]
+    ) -> dict[str, Any]:
         """The answer. Each coalition comes with what its transport has seen of other nodes."""
         asked, first = trio.current_time(), coalitions[0][0]
         async with self._lock:
@@ -138,7 +140,7 @@ def _refused(core: CoalitionCore, since: int) -> Iterable[Any]:
             }
 
 
-def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, Seen]) -> Any:
+def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]) -> Any:
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
         return None

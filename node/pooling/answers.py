@@ -11,8 +11,8 @@ from itertools import islice
 from typing import Final, Literal
 
 from comity.attestation.machines.pooling import (
-    Asked,
-    Offered,
+    OfferRecord,
+    QuestionRecord,
     approvals_under,
     question_behind,
     tables_in_force,
@@ -27,7 +27,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import start_of_day
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import own_asset, own_versions, questions, why_not_taken
-from comity.node.facts.results import Made, is_copied
+from comity.node.facts.results import VersionRecord, is_copied
 from comity.node.home import pool_files
 from comity.node.home.home import Home
 from comity.node.intents.work.copies import releasable_to
@@ -46,7 +46,7 @@ class Standing:
     state: Literal["unanswered", "waits", "declined", "ready", "left"]
     reason: str = ""
     is_public: bool = False
-    made: Made | None = None
+    made: VersionRecord | None = None
 
     def refusal(self) -> AnswerFrame:
         """The reply to an asker that gets no answer."""
@@ -54,7 +54,7 @@ class Standing:
         return AnswerFrame(state, self.reason[:255] if self.is_public else "")
 
 
-def standing_of(core: CoalitionCore, home: Home, question: Asked) -> Standing:
+def standing_of(core: CoalitionCore, home: Home, question: QuestionRecord) -> Standing:
     """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
     made = next(own_versions(core, question), None)
     if reason := why_not_taken(core, question):
@@ -80,7 +80,7 @@ def standing_of(core: CoalitionCore, home: Home, question: Asked) -> Standing:
 
 
 def next_move(
-    core: CoalitionCore, home: Home, question: Asked, pooled: bytes | None, *, conflicts: bool
+    core: CoalitionCore, home: Home, question: QuestionRecord, pooled: bytes | None, *, conflicts: bool
 ) -> Standing | MakeAnswer:
     """The job for a new version of the answer if one is due, or else the state of the answer.
 
@@ -116,12 +116,12 @@ def next_move(
     return standing
 
 
-def _has_data(home: Home, made: Made, stamp: str) -> bool:
+def _has_data(home: Home, made: VersionRecord, stamp: str) -> bool:
     kept = pool_files.figures_of(home, made.id)
     return kept is not None and kept.stamp == stamp
 
 
-def _over_limit(core: CoalitionCore, question: Asked, offer: Offered) -> Standing | None:
+def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecord) -> Standing | None:
     """The site counts by the time of its own records, because an asker can date a question back."""
     today, limit = start_of_day(core), offer.body.questions_per_day
     if len(core.store.places("question", today - QUESTION_S_MAX, 0)) <= limit:
@@ -137,7 +137,13 @@ def _over_limit(core: CoalitionCore, question: Asked, offer: Offered) -> Standin
     return Standing("waits", reason, is_public=True)
 
 
-def _job(core: CoalitionCore, home: Home, question: Asked, offer: Offered, before: Made | None) -> MakeAnswer:
+def _job(
+    core: CoalitionCore,
+    home: Home,
+    question: QuestionRecord,
+    offer: OfferRecord,
+    before: VersionRecord | None,
+) -> MakeAnswer:
     data, let_go = offers.data_behind(core, home, offer), False
     if before is not None and _has_data(home, before, data.stamp):
         let_go = is_let_go(core.holdings, governance_in(core), before, core.clock.now())
@@ -174,12 +180,14 @@ def _answered_sql(core: CoalitionCore, table: str) -> list[str]:
     return list(dict.fromkeys(reversed(list(islice(answered, RECALLED_MAX)))))
 
 
-def versions_left(core: CoalitionCore, question: Asked) -> list[Made]:
+def versions_left(core: CoalitionCore, question: QuestionRecord) -> list[VersionRecord]:
     """The versions of the answer that the asker has got, the newest first."""
     return [made for made in own_versions(core, question) if is_copied(core, made, question.member)]
 
 
-def handed_over(core: CoalitionCore, home: Home, question: Asked, made: Made) -> AnswerFrame:
+def handed_over(
+    core: CoalitionCore, home: Home, question: QuestionRecord, made: VersionRecord
+) -> AnswerFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
     kept = pool_files.figures_of(home, made.id)
     if kept is None:

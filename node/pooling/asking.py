@@ -12,7 +12,7 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.machines.pooling import (
-    Asked,
+    QuestionRecord,
     approvals_under,
     offer_behind,
     offers_of,
@@ -29,7 +29,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_TIMEOUT_S, Service
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.questions import own_asset, own_versions, questions, why_not_asked
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files
 from comity.node.home.home import Home
@@ -55,7 +55,7 @@ def _refused(message: str, hint: str = "") -> Refused:
     return Refused("question_refused", message, 409, hint)
 
 
-def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Asked:
+def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> QuestionRecord:
     """Sign a question, unless an equal one is open for these sites.
 
     Raises:
@@ -97,14 +97,14 @@ def _serves(earlier: Question, new: Question) -> bool:
     return set(new.sites) <= set(earlier.sites)
 
 
-def own_question(core: CoalitionCore, question: str) -> Asked:
+def own_question(core: CoalitionCore, question: str) -> QuestionRecord:
     asked = core.holdings.get(id_in_form(question, "question"), Question)
     if asked is None or asked.member != core.identity.member:
         raise Refused("not_found", f"this organization has asked no question {question[:16]}", 404)
     return asked
 
 
-async def collect(service: Service, site: Site, question: Asked, form: CollectForm) -> SiteAnswer:
+async def collect(service: Service, site: Site, question: QuestionRecord, form: CollectForm) -> SiteAnswer:
     """Ask a site for its answer. Only a permitted step that reads the answer gets its file."""
     core, epoch = service.core, await service.call(lambda: service.core.holdings.epoch)
     absent = sorted(epoch.members.keys() - service.connected() - {core.identity.member})
@@ -130,7 +130,7 @@ async def collect(service: Service, site: Site, question: Asked, form: CollectFo
     return await service.call(_taken, core, question, form, reply)
 
 
-def _usual_wait(core: CoalitionCore, question: Asked, site: str) -> str:
+def _usual_wait(core: CoalitionCore, question: QuestionRecord, site: str) -> str:
     """A site does not say why it waits. Its offer may."""
     approvals = approvals_under(core.holdings, offers_of(core.holdings, question.body.table).get(site))
     return (
@@ -146,7 +146,7 @@ async def _reply_of(service: Service, node: str, request: AskAnswerFrame) -> Ans
     return reply if isinstance(reply, AnswerFrame) else None
 
 
-def _request(core: CoalitionCore, question: Asked, form: CollectForm) -> AskAnswerFrame:
+def _request(core: CoalitionCore, question: QuestionRecord, form: CollectForm) -> AskAnswerFrame:
     pooled = next(own_versions(core, question, POOLED), None)
     read = core.holdings.get_all(pooled.body.inputs if pooled is not None else (), Actuation)
     records = (*reversed(list(chain_of(question.body.credential, core.holdings))), question)
@@ -158,7 +158,9 @@ def _request(core: CoalitionCore, question: Asked, form: CollectForm) -> AskAnsw
     )
 
 
-def _taken(core: CoalitionCore, question: Asked, form: CollectForm, reply: AnswerFrame) -> SiteAnswer:
+def _taken(
+    core: CoalitionCore, question: QuestionRecord, form: CollectForm, reply: AnswerFrame
+) -> SiteAnswer:
     asset = asset_of(form.site, ANSWERS, question.body.table, core.coalition, question.id)
     try:
         made = core.holdings.get(admit_sidecar(core, base64.b64encode(reply.sidecar).decode()), Actuation)
@@ -178,7 +180,7 @@ def _taken(core: CoalitionCore, question: Asked, form: CollectForm, reply: Answe
     return SiteAnswer("answered", asset=asset, file=reply.file)
 
 
-def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[CoalitionCore, Made]:
+def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[CoalitionCore, VersionRecord]:
     """Keep the file of pooled figures. Returns their record in the question's coalition."""
     version = id_in_form(form.version, "version")
     core = core.coalitions.holder(version, core)
@@ -194,7 +196,7 @@ def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[Coal
     raise Refused("not_found", "this version has no figures that this organization has pooled", 404)
 
 
-def bundle_of(core: CoalitionCore, pooled: Made) -> bytes:
+def bundle_of(core: CoalitionCore, pooled: VersionRecord) -> bytes:
     """The records for the proof of pooled figures."""
     answers = core.holdings.get_all(pooled.body.inputs, Actuation)
     offers = map(partial(offer_behind, core.holdings), answers)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.pooling import Offered, is_withdrawn, offers_of, tables_in_force
+from comity.attestation.machines.pooling import OfferRecord, is_withdrawn, offers_of, tables_in_force
 from comity.node.agents.tables import Table, newest_table, require_usable
 from comity.node.client.forms import StepForm
 from comity.node.client.pool_forms import OfferForm
@@ -36,7 +36,7 @@ def refused(message: str, hint: str = "") -> Refused:
     return Refused("offer_refused", message, 409, hint)
 
 
-def own_offer(core: CoalitionCore, table: str) -> Offered | None:
+def own_offer(core: CoalitionCore, table: str) -> OfferRecord | None:
     return offers_of(core.holdings, table).get(core.identity.member)
 
 
@@ -121,7 +121,7 @@ def source_name(core: CoalitionCore, form: OfferForm) -> str:
     return asset_id(core, form.asset) if form.asset else form.file
 
 
-def publish(core: CoalitionCore, home: Home, form: OfferForm, body: Offer) -> Offered:
+def publish(core: CoalitionCore, home: Home, form: OfferForm, body: Offer) -> OfferRecord:
     """Sign an offer in the place of the earlier ones."""
     # An equal offer of the same second would be the record that is withdrawn here.
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
@@ -153,7 +153,7 @@ def memory_of(core: CoalitionCore, home: Home, offer: Offer) -> Path:
     return pool_files.memory_path(home, offer.memory, restored_at)
 
 
-def data_behind(core: CoalitionCore, home: Home, offer: Offered) -> OfferedData:
+def data_behind(core: CoalitionCore, home: Home, offer: OfferRecord) -> OfferedData:
     """As `data_of`, for an offer in force."""
     form = pool_files.form_of(home, offer.id)
     if form is None:

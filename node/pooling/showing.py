@@ -10,8 +10,8 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.pooling import (
-    Asked,
-    Offered,
+    OfferRecord,
+    QuestionRecord,
     approvals_under,
     offers_of,
     tables_in_force,
@@ -53,7 +53,7 @@ def offered_tables(core: CoalitionCore) -> list[OfferedTable]:
     ]
 
 
-def _offer_entry(core: CoalitionCore, offer: Offered) -> OfferEntry:
+def _offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
     body = offer.body
     of_site = (earlier for earlier in core.holdings.every(Offer) if earlier.member == offer.member)
     losses = (earlier for earlier in of_site if earlier.body.forgets and earlier.body.memory == body.memory)
@@ -70,7 +70,7 @@ def _offer_entry(core: CoalitionCore, offer: Offered) -> OfferEntry:
     )
 
 
-def standing_offers(core: CoalitionCore) -> list[Offered]:
+def standing_offers(core: CoalitionCore) -> list[OfferRecord]:
     """The offers that this organization has not withdrawn."""
     tables = sorted({offer.body.table for offer in core.holdings.every(Offer)})
     return list(filter(None, (offers.own_offer(core, table) for table in tables)))
@@ -81,7 +81,7 @@ def failure_of(done: Done) -> str:
     return ": ".join(filter(None, (done.message, done.private)))
 
 
-def own_offer(core: CoalitionCore, home: Home, offer: Offered, checked: Done) -> OwnOffer:
+def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done) -> OwnOffer:
     form, table = pool_files.form_of(home, offer.id), offer.body.table
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
@@ -113,7 +113,7 @@ def question_entries(
     yield entries
 
 
-def question_entry(core: CoalitionCore, question: Asked) -> QuestionEntry:
+def question_entry(core: CoalitionCore, question: QuestionRecord) -> QuestionEntry:
     body, is_own = question.body, question.member == core.identity.member
     pooled = next(own_versions(core, question, POOLED), None)
     return QuestionEntry(
@@ -133,7 +133,7 @@ def question_entry(core: CoalitionCore, question: Asked) -> QuestionEntry:
 
 
 def _with_answer(
-    core: CoalitionCore, home: Home, question: Asked, entry: QuestionEntry, failure: Standing | None
+    core: CoalitionCore, home: Home, question: QuestionRecord, entry: QuestionEntry, failure: Standing | None
 ) -> QuestionEntry:
     left = [made.id.hex() for made in answers.versions_left(core, question)]
     newest = next((made.id.hex() for made in own_versions(core, question)), "")

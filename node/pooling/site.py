@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from comity.attestation.machines.pooling import Asked, Offered, tables_in_force, why_ended
+from comity.attestation.machines.pooling import OfferRecord, QuestionRecord, tables_in_force, why_ended
 from comity.node.agents.runners import POOL, Runners
 from comity.node.client.pool_forms import OfferChange, OfferForm, OwnOffer
 from comity.node.client.problems import Refused
@@ -24,7 +24,7 @@ from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Rememb
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_EVERY_S, Service
 from comity.node.facts.questions import own_asset, own_versions, why_not_taken
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.home import pool_files
 from comity.node.pooling import answers, offers, showing
 from comity.node.pooling.answers import Standing
@@ -126,7 +126,7 @@ class Site:
                 raise
         return await service.call(showing.own_offer, core, self.home, offer, done)
 
-    async def check(self, service: Service, offer: Offered) -> Done:
+    async def check(self, service: Service, offer: OfferRecord) -> Done:
         """Compare the offered table, as it is now, with the terms."""
         core = service.core
         if ended := await service.call(why_ended, core.holdings, offer, core.clock.now()):
@@ -159,7 +159,9 @@ class Site:
         except Refused:
             return AnswerFrame("waits")
 
-    async def _worked(self, service: Service, question: Asked, pooled: bytes | None) -> Standing | None:
+    async def _worked(
+        self, service: Service, question: QuestionRecord, pooled: bytes | None
+    ) -> Standing | None:
         """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
 
         def forget(work: _Work) -> None:
@@ -185,7 +187,7 @@ class Site:
         return None
 
     async def _advance(
-        self, service: Service, question: Asked, pooled: bytes | None, *, leaves: bool
+        self, service: Service, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
     ) -> Standing:
         """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
         async with self._turn:
@@ -202,7 +204,7 @@ class Site:
         return standing
 
     async def _tried(
-        self, service: Service, question: Asked, pooled: bytes | None, *, leaves: bool
+        self, service: Service, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
     ) -> Standing:
         core, conflicts, tries = service.core, False, 0
         while True:
@@ -223,7 +225,7 @@ class Site:
                 return failure
             conflicts, tries = False, tries + 1
 
-    async def _make(self, service: Service, question: Asked, job: MakeAnswer) -> Standing | None:
+    async def _make(self, service: Service, question: QuestionRecord, job: MakeAnswer) -> Standing | None:
         """Have the runner make a version, and keep its file. Returns why it has not."""
         done = await self._runners.do(POOL, job)
         if done.file is None:
@@ -237,7 +239,7 @@ class Site:
         await trio.to_thread.run_sync(pool_files.keep_figures, self.home, made.id, kept)
         return None
 
-    async def _remembered(self, service: Service, question: Asked, made: Made) -> bool:
+    async def _remembered(self, service: Service, question: QuestionRecord, made: VersionRecord) -> bool:
         offer = await service.call(offers.own_offer, service.core, question.body.table)
         kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, made.id)
         if offer is None or kept is None:
@@ -292,7 +294,7 @@ def _open_questions(core: CoalitionCore, after: int) -> list[int]:
     return core.store.places("question", core.clock.now() - QUESTION_S_MAX, after)
 
 
-def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[Asked]]:
+def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[QuestionRecord]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
     if core.is_set_back or not showing.standing_offers(core):
         return

@@ -39,7 +39,7 @@ NO_CODE: Final = sha256(b"").hex()
 
 
 @dataclass(frozen=True, slots=True)
-class StepWords:
+class StepOptions:
     """The options of a command that describe a step. An asset may name its partition: `orders@2026-01-01`.
 
     Attributes:
@@ -60,7 +60,7 @@ class StepWords:
     isolates: bool | None = None
 
 
-def step_form(file: Path | None, words: StepWords) -> StepForm:
+def step_form(file: Path | None, words: StepOptions) -> StepForm:
     """The step in a file, completed by the options, or a step from the options alone.
 
     Raises:
@@ -105,7 +105,7 @@ def step_form(file: Path | None, words: StepWords) -> StepForm:
     )
 
 
-def _as_supposed(output: OutputForm, words: StepWords) -> OutputForm:
+def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
     return dataclasses.replace(
         output,
         reversible=output.reversible if words.reversible is None else words.reversible,

@@ -44,7 +44,7 @@ from comity.protocol.writing.spelling import asset_spelled, assets_as_written, w
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
-    from comity.steps.evidence.checkout import Found
+    from comity.steps.evidence.checkout import CheckoutSource
 
 PATTERNS_MAX: Final = 16
 """Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
@@ -53,7 +53,7 @@ _ANYBODY: Final = "checkout.invalid"
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class CodeSelection:
     """The words of a command that name code."""
 
     names: list[str]
@@ -63,7 +63,7 @@ class Chosen:
 
 
 @dataclass(frozen=True, slots=True)
-class Signing:
+class StatementOptions:
     """The words of a command that signs. `forge` has the parameters of CI's word."""
 
     claim: Literal["reviewed", "authored"]
@@ -76,7 +76,7 @@ class Signing:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class AssetSource:
     """One source of one asset.
 
     Attributes:
@@ -98,13 +98,13 @@ class Piece:
 class Plan:
     """The code to sign in each coalition, with its home and its signer."""
 
-    parts: list[tuple[Hand, Author, list[Piece]]] = field(
-        default_factory=list[tuple[Hand, Author, list[Piece]]]
+    parts: list[tuple[Hand, Author, list[AssetSource]]] = field(
+        default_factory=list[tuple[Hand, Author, list[AssetSource]]]
     )
     notes: list[str] = field(default_factory=list[str])
 
     @property
-    def pieces(self) -> list[Piece]:
+    def pieces(self) -> list[AssetSource]:
         return [piece for _, _, pieces in self.parts for piece in pieces]
 
 
@@ -130,7 +130,7 @@ def _has_home(hand: Hand) -> bool:
     return hand.is_named or hand.home.config.exists()
 
 
-def _intent_named(hand: Hand, chosen: Chosen) -> tuple[Hand, IntentDetails] | None:
+def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetails] | None:
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
     names = chosen.names
     if len(names) == 1 and _has_home(hand) and (is_id(names[0]) or is_prefix(names[0])):
@@ -156,7 +156,7 @@ def _statement_in(file: Path) -> Any:
     return {"salt": statement.salt.hex(), "text": statement.text}
 
 
-def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
+def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSource]:
     """The sources that a checkout has for each name.
 
     Raises:
@@ -173,7 +173,7 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
         raise ConfigError("name the assets of one member, because a checkout has the code of one member")
     paths = sorted({assets_as_written(each.partition("/")[2]) for each in patterns})
     exact = [each for each in paths if "*" not in each]
-    pieces: list[Piece] = []
+    pieces: list[AssetSource] = []
     of_command = [_of_command(chosen)] if chosen.command else []
     for wanted in filter(None, (exact, *([each] for each in paths if "*" in each))):
         for source in of_command or sources_in(chosen.checkout, wanted, chosen.files):
@@ -188,13 +188,13 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
                     "files": list(source.files),
                 }
                 held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
-                pieces.append(Piece(held_for, digest, source.lists, cast("CodeLook", look)))
+                pieces.append(AssetSource(held_for, digest, source.lists, cast("CodeLook", look)))
     return pieces
 
 
-def _of_command(chosen: Chosen) -> Found:
+def _of_command(chosen: CodeSelection) -> CheckoutSource:
     """Raises: ConfigError: the command of `comity exec` or its intent file cannot be read."""
-    from comity.steps.evidence.checkout import Found
+    from comity.steps.evidence.checkout import CheckoutSource
     from comity.steps.exec.measurement import reviewed_source
 
     try:
@@ -203,14 +203,16 @@ def _of_command(chosen: Chosen) -> Found:
         raise ConfigError(
             "give --command as you would type it in a shell, and its intent file with --file"
         ) from None
-    return Found(str(file), (), reviewed_source(file, words), file.parent)
+    return CheckoutSource(str(file), (), reviewed_source(file, words), file.parent)
 
 
-def _asked(hand: Hand, pieces: Sequence[Piece], form: CodeForm, *, keep: bool = False) -> list[Piece]:
+def _asked(
+    hand: Hand, pieces: Sequence[AssetSource], form: CodeForm, *, keep: bool = False
+) -> list[AssetSource]:
     """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
     client = hand.operator() if keep else hand.reader()
     coalition = hand.coalition().name if hand.home.has_several else ""
-    answered: list[Piece] = []
+    answered: list[AssetSource] = []
     for some in _portions(pieces):
         lists = {tuple(each.items()): each for piece in some for each in piece.lists}
         places = {key: place for place, key in enumerate(lists)}
@@ -232,21 +234,21 @@ def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
     return (items[first : first + SUBJECTS_MAX] for first in range(0, len(items), SUBJECTS_MAX))
 
 
-def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[Piece]:
+def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[AssetSource]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
     given, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
     digest = sql_source(Statement(bytes.fromhex(given["salt"]), given["text"])) if given else b""
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
-    return [Piece(pattern, digest, [], look, asked if is_sql else None) for look in looks]
+    return [AssetSource(pattern, digest, [], look, asked if is_sql else None) for look in looks]
 
 
 def _hands(hand: Hand) -> list[Hand]:
     return [hand] if hand.asks or hand.home.undecided is None else hands_of(hand)
 
 
-def pieces_shown(hand: Hand, chosen: Chosen) -> list[Piece]:
+def pieces_shown(hand: Hand, chosen: CodeSelection) -> list[AssetSource]:
     """The code that some names stand for, in each coalition that decides on it."""
     if (named := _intent_named(hand, chosen)) is not None:
         return _of_intent(*named, CodeForm())
@@ -258,7 +260,7 @@ def pieces_shown(hand: Hand, chosen: Chosen) -> list[Piece]:
     return pieces
 
 
-def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
+def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Plan:
     """The code to sign. With `--out` and without a node directory, nothing but the credential is checked.
 
     Raises:
@@ -309,7 +311,7 @@ def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
     return plan
 
 
-def _require_kind(credential: SignedRecord, signing: Signing) -> None:
+def _require_kind(credential: SignedRecord, signing: StatementOptions) -> None:
     body = credential_body(credential)
     is_ci, is_review = body.subject_kind == "automation", signing.claim == REVIEWED
     if is_review and body.subject_kind == "agent":
@@ -327,7 +329,7 @@ def _require_kind(credential: SignedRecord, signing: Signing) -> None:
         )
 
 
-def _problem(piece: Piece, credential: SignedRecord, signing: Signing) -> str:
+def _problem(piece: AssetSource, credential: SignedRecord, signing: StatementOptions) -> str:
     """The reason why a statement about a piece would not count; empty if it would."""
     if piece.digest.hex() != piece.look["digest"] or not piece.digest:
         return "the requester's node does not give the SQL that the request names"
@@ -335,7 +337,7 @@ def _problem(piece: Piece, credential: SignedRecord, signing: Signing) -> str:
     return piece.look["problem"] or ("the reviewer is named as an author of this code" if is_author else "")
 
 
-def _authors(piece: Piece, signing: Signing) -> frozenset[str]:
+def _authors(piece: AssetSource, signing: StatementOptions) -> frozenset[str]:
     """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
     rows = piece.look.get("statements", ())
     signed = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
@@ -344,7 +346,7 @@ def _authors(piece: Piece, signing: Signing) -> frozenset[str]:
     return frozenset(signed.union(named) if signing.claim == REVIEWED else ())
 
 
-def sign(plan: Plan, signing: Signing) -> tuple[list[dict[str, Any]], list[str]]:
+def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], list[str]]:
     """Sign and deliver the statements of a plan. Returns what was done, and the reasons why it does not help.
 
     Raises:
@@ -371,7 +373,9 @@ def sign(plan: Plan, signing: Signing) -> tuple[list[dict[str, Any]], list[str]]
     return done, list(dict.fromkeys(problems))
 
 
-def _records(holder: Author, pieces: Sequence[Piece], signing: Signing, at: int) -> Iterator[SignedRecord]:
+def _records(
+    holder: Author, pieces: Sequence[AssetSource], signing: StatementOptions, at: int
+) -> Iterator[SignedRecord]:
     """A record for each pattern and each set of authors, because a review names only the authors of its code."""
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
     for piece in pieces:

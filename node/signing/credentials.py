@@ -50,7 +50,7 @@ _OPTIONS: Final[Mapping[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class CredentialOptions:
     """The wanted contents of a credential. Names and patterns may lack the member's domain."""
 
     subject: str
@@ -79,7 +79,7 @@ def sequence_number() -> int:
 
 def issued(
     hand: Hand,
-    wish: Wish,
+    wish: CredentialOptions,
     *,
     under: str = "",
     key: Path | None = None,
@@ -164,7 +164,7 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
 
 
 def _body(
-    member: str, wish: Wish, assets: Iterable[str], key: PublicKey, above: SignedRecord | None
+    member: str, wish: CredentialOptions, assets: Iterable[str], key: PublicKey, above: SignedRecord | None
 ) -> Credential:
     at = now()
     not_before, not_after = at - BEFORE_S, at + (wish.hours * HOUR_S if wish.hours else wish.days * DAY_S)
@@ -198,7 +198,7 @@ def _body(
         ) from exc
 
 
-def _subject_key(hand: Hand, wish: Wish) -> PublicKey:
+def _subject_key(hand: Hand, wish: CredentialOptions) -> PublicKey:
     if wish.node_key == (wish.public is not None):
         raise ConfigError("give either --public FILE, with the subject's own key, or --node-key")
     if wish.public is not None:
@@ -208,7 +208,7 @@ def _subject_key(hand: Hand, wish: Wish) -> PublicKey:
     return load_holder_key(companion(hand.home.key(NODE_KEY)))
 
 
-def _previous(hand: Hand, wish: Wish) -> bytes | None:
+def _previous(hand: Hand, wish: CredentialOptions) -> bytes | None:
     if not wish.previous:
         return None
     earlier = hand.credential(wish.previous)
@@ -259,7 +259,7 @@ def _bound_of(above: Credential, wanted: Credential, bound: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Before:
+class StateBeforeRevocation:
     """The state of a credential before its revocation, as the local node knows it.
 
     Attributes:
@@ -272,7 +272,7 @@ class Before:
     others: tuple[str, ...] = ()
 
 
-def standing_before(hand: Hand, named: str) -> Before:
+def standing_before(hand: Hand, named: str) -> StateBeforeRevocation:
     """The state of a credential that is to be revoked.
 
     If no node answers, the state is unknown. That does not prevent the revocation.
@@ -284,10 +284,10 @@ def standing_before(hand: Hand, named: str) -> Before:
     try:
         rows = hand.reader().credentials()
     except (NodeError, ConfigError):
-        return Before()
+        return StateBeforeRevocation()
     row = next((each for each in rows if each["credential"] == wanted), None)
     if row is None:
-        return Before()
+        return StateBeforeRevocation()
     automation = row["subject_kind"] == "automation"
     others = [
         each["credential"]
@@ -296,7 +296,9 @@ def standing_before(hand: Hand, named: str) -> Before:
         and (each["key"], each["subject_kind"]) == (row["key"], "automation")
         and each["state"] in {"in force", "replaced"}
     ]
-    return Before(row["subject"], row["state"] == "revoked", automation, tuple(others) if automation else ())
+    return StateBeforeRevocation(
+        row["subject"], row["state"] == "revoked", automation, tuple(others) if automation else ()
+    )
 
 
 def awaited_revocation(

@@ -50,7 +50,7 @@ def realm_named(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Passed:
+class PassedPreview:
     """The versions that the newest code of a preview has made, and the measurements of that code."""
 
     versions: tuple[str, ...]
@@ -59,7 +59,7 @@ class Passed:
     code: str
 
 
-def passed(hand: Hand, realm: str) -> Passed:
+def passed(hand: Hand, realm: str) -> PassedPreview:
     """The versions that the newest code of a preview has made.
 
     Raises:
@@ -91,7 +91,7 @@ def passed(hand: Hand, realm: str) -> Passed:
         raise ConfigError(
             f"the steps of {realm} have not measured their code, so production cannot be compared"
         )
-    return Passed(
+    return PassedPreview(
         tuple(work["record"] for work in made)[:SEEN_MAX],
         tuple(sorted({work["asset"] for work in made})),
         tuple(sorted(installed)),
@@ -116,7 +116,7 @@ def _problems(told: Any) -> Iterable[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Remains:
+class PreviewContents:
     """All that there is of a preview.
 
     Attributes:
@@ -140,7 +140,7 @@ class Remains:
         return len(sizes), sum(sizes)
 
 
-def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> Remains:
+def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
     """Find what there is of a preview. Nothing is changed.
 
     Args:
@@ -152,7 +152,7 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> Remains:
     """
     readers, member = [each.reader() for each in hands_of(hand)], hand.config().member
     found = [_folder_of(folder, realm) for folder in folders]
-    return Remains(
+    return PreviewContents(
         credentials=tuple(
             row["credential"]
             for reader in readers
@@ -189,7 +189,7 @@ def _folder_of(folder: Path, realm: str) -> Path:
     return path
 
 
-def end(hand: Hand, left: Remains, organization_key: KeyName | None) -> None:
+def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> None:
     """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
 
     Raises:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from comity.node.store.notes import TableRow
-from comity.node.store.rows import Filed
+from comity.node.store.rows import FiledRecord
 from comity.protocol.bodies.execution import Actuation, Intent
 
 FILED_KINDS: Final = ("intent", "actuation")
@@ -48,7 +48,7 @@ class InputRow(TableRow, frozen=True):
     row: int
 
 
-def rows_of(record: Filed) -> Iterator[TableRow]:
+def rows_of(record: FiledRecord) -> Iterator[TableRow]:
     """The rows of a record. It has none if its body cannot be read."""
     if record.kind == "intent" and (intent := record.read(Intent)) is not None:
         partitions: defaultdict[str, list[str]] = defaultdict(list)

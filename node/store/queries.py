@@ -3,7 +3,7 @@
 Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
 the cost of an fsync, so such a call belongs into a worker thread.
 
-The order of answers depends only on the set of records. Only the feed and `Filed.place` show the order of arrival.
+The order of answers depends only on the set of records. Only the feed and `FiledRecord.place` show the order of arrival.
 
 Tests and simulations have a store in memory with the same methods. One test suite covers both.
 """
@@ -27,7 +27,7 @@ from comity.node.store.rows import (
     QUERY_ROWS_MAX,
     Cursor,
     FeedPage,
-    Filed,
+    FiledRecord,
     Head,
     IntentRow,
     Observation,
@@ -79,8 +79,8 @@ class Store(Database):
         """The rows of a query that also meet the optional conditions (`narrowed`)."""
         return self._rows(narrowed(query, given, *conditions), **given, **values)
 
-    def _filed(self, statement: str, /, **values: Any) -> list[Filed]:
-        return [Filed(*row) for row in self._rows(statement, **values)]
+    def _filed(self, statement: str, /, **values: Any) -> list[FiledRecord]:
+        return [FiledRecord(*row) for row in self._rows(statement, **values)]
 
     def _save(self, table: str, row: Any, **more: Any) -> None:
         with self.batch():
@@ -185,7 +185,7 @@ class Store(Database):
         values = {"subject": subject, "after": after, "limit": limit}
         return [record_of(row) for row in self._matching(statements.ABOUT, given, *conditions, **values)]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
+    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
         """The records that `about(subject)` would find, after a given place (0: all).
 
         They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
@@ -344,15 +344,15 @@ class Store(Database):
         limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
         return [row[0] for row in self._rows(statements.RUNS_ASKING, coalition=coalition, **limits)]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[FiledRecord]:
         """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
         return self._filed(statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit)
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[FiledRecord]:
         """As `versions`, those of all assets that name an index of subjects."""
         return self._filed(statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit)
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+    def made_from(self, version: bytes, after: int, limit: int) -> list[FiledRecord]:
         """As `versions`, those that have a version among their inputs."""
         return self._filed(statements.MADE_FROM, version=version, after=after, limit=limit)
 
@@ -365,11 +365,11 @@ class Store(Database):
         """The places of the intents and actuations that read one of some versions."""
         return {row[0] for version in versions for row in self._rows(statements.READERS, version=version)}
 
-    def at_places(self, places: Iterable[int]) -> list[Filed]:
+    def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
         """The records that are held, in the order asked for."""
         with self._reading() as connection:
             found = (connection.execute(statements.AT_PLACE, {"row": place}).fetchone() for place in places)
-            return [Filed(*row) for row in found if row is not None]
+            return [FiledRecord(*row) for row in found if row is not None]
 
     # The feeds of peers
 

@@ -67,7 +67,7 @@ class Cursor:
 
 
 @dataclass(frozen=True, slots=True)
-class Filed:
+class FiledRecord:
     """A record as the store keeps it. It was checked when it was stored, and is not checked again.
 
     Attributes:
@@ -96,7 +96,7 @@ class Filed:
         return header is not None and header.outcome == outcome
 
 
-def in_pages(query: Callable[[int, int], list[Filed]], size: int) -> Iterator[list[Filed]]:
+def in_pages(query: Callable[[int, int], list[FiledRecord]], size: int) -> Iterator[list[FiledRecord]]:
     """All answers to a query of the store that takes a place and a limit."""
     after = 0
     while page := query(after, size):
@@ -331,9 +331,9 @@ def record_values(
     }
 
 
-def filed_of(record: SignedRecord, row: int) -> Filed:
+def filed_of(record: SignedRecord, row: int) -> FiledRecord:
     header = record.header
-    return Filed(
+    return FiledRecord(
         row, record.id, header.kind, header.member, header.at, record.header_bytes, record.body_bytes
     )
 

@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 from comity.node.store import notes, statements
 from comity.node.store.by_asset import InputRow, rows_of
 from comity.node.store.head_names import names_raised
-from comity.node.store.rows import INCARNATION_BYTES, Filed, Head, columns_of, record_of
+from comity.node.store.rows import INCARNATION_BYTES, FiledRecord, Head, columns_of, record_of
 from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, definitions
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import StoreError
@@ -130,7 +130,7 @@ def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     told = time.monotonic()
     for coalition, *columns in connection.execute(_TO_FILE):
-        record = Filed(*columns)
+        record = FiledRecord(*columns)
         for row in rows_of(record):
             statements.write(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:

@@ -14,11 +14,11 @@ from typing import Final
 import trio
 from prometheus_client import generate_latest
 
-from comity.attestation.machines.pending_intent import UNDECIDED, Pursuit
+from comity.attestation.machines.pending_intent import UNDECIDED, TrackedIntent
 from comity.node.client.answers import LogStatus
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
@@ -199,8 +199,8 @@ def _standing(service: Service) -> _Standing:
     core = service.core
     epoch, now, own = core.holdings.epoch, core.clock.now(), core.identity.member
     reachable = service.connected() | {own}
-    met = dict.fromkeys(service.connected_nodes(), Seen(connected=True, since=now))
-    open_ones = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in UNDECIDED]
+    met = dict.fromkeys(service.connected_nodes(), PeerConnection(connected=True, since=now))
+    open_ones = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
     is_unique = all(each.name != core.name for each in core.coalitions.beside(core))
     return _Standing(
         members={name: name in reachable for name in epoch.members},
@@ -211,7 +211,7 @@ def _standing(service: Service) -> _Standing:
         complete=core.holdings.governance() is not None,
         accused=len(proofs_held(core)),
         wrong=dict(Counter(each.state for each in own_wrong(core) if each.newest)),
-        waiting=dict(Counter(pursuit.standing for pursuit in open_ones)),
+        waiting=dict(Counter(tracked.standing for tracked in open_ones)),
         needs=_needs(open_ones),
         oldest_s=max((now - since for since in _waits_since(core, open_ones)), default=0),
         certificate_expires=certificate_end(core) or 0,
@@ -220,15 +220,15 @@ def _standing(service: Service) -> _Standing:
     )
 
 
-def _waits_since(core: CoalitionCore, open_ones: list[Pursuit]) -> Iterator[int]:
+def _waits_since(core: CoalitionCore, open_ones: list[TrackedIntent]) -> Iterator[int]:
     """Yield since when each intent and each held run waits. A held run may have had several intents, or have none."""
-    yield from (pursuit.intent.header.at for pursuit in open_ones)
+    yield from (tracked.intent.header.at for tracked in open_ones)
     yield from (held.since for held in held_runs(core))
 
 
-def _needs(open_ones: list[Pursuit]) -> dict[str, int]:
+def _needs(open_ones: list[TrackedIntent]) -> dict[str, int]:
     """Count the intents by need. An intent that needs two approvals is counted once for `approval`."""
     counted: Counter[str] = Counter()
-    for pursuit in open_ones:
-        counted.update({need.code if need.code in NEEDS else OTHER for need in pursuit.needs})
+    for tracked in open_ones:
+        counted.update({need.code if need.code in NEEDS else OTHER for need in tracked.needs})
     return dict(counted)

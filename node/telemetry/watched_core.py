@@ -13,7 +13,7 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.machines.holdings import Admission
-from comity.attestation.machines.requester_events import Effect, SendAsk, Settled, StoreOwn
+from comity.attestation.machines.requester_events import Effect, SendAsk, StandingChanged, StoreOwn
 from comity.attestation.machines.voter import AskArrived
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore
@@ -62,7 +62,7 @@ class WatchedCore(CoalitionCore):
 
     def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
         # If an intent is filed again, the requester repeats how it stands. That is not counted again.
-        self._refiling = self.requester.pursuit(intent.id) is not None
+        self._refiling = self.requester.tracked(intent.id) is not None
         try:
             super().file(intent, offered, **how)
         finally:
@@ -77,7 +77,7 @@ class WatchedCore(CoalitionCore):
                     log.debug("asked", ask=ask.id.hex(), members=len(members))
                 case StoreOwn(records):
                     self._tell_decisions(records)
-                case Settled(intent, standing) if not self._refiling:
+                case StandingChanged(intent, standing) if not self._refiling:
                     self.metrics.settled.add(standing)
                     if standing not in ("permitted", "refused"):
                         self._tell_waiting(intent, standing)
@@ -91,10 +91,10 @@ class WatchedCore(CoalitionCore):
             held = self.holdings.peek(record.id)
             if not is_decision(held) or record.header.key != self.identity.author.signer.key_id:
                 continue
-            pursuit = self.requester.pursuit(held.body.intent)
+            tracked = self.requester.tracked(held.body.intent)
             outcome = _outcome(held.body)
             self.metrics.decisions.add(outcome)
-            took = max(0.0, self.clock.seconds() - pursuit.asked_at) if pursuit is not None else 0.0
+            took = max(0.0, self.clock.seconds() - tracked.asked_at) if tracked is not None else 0.0
             self.metrics.decision_seconds.observe(took)
             log.info(
                 "decided",
@@ -106,16 +106,16 @@ class WatchedCore(CoalitionCore):
             )
 
     def _tell_waiting(self, intent: bytes, standing: str) -> None:
-        pursuit = self.requester.pursuit(intent)
-        if pursuit is None:
+        tracked = self.requester.tracked(intent)
+        if tracked is None:
             return
         log.info(
             "intent_waits",
             intent=intent.hex(),
             standing=standing,
-            needs=sorted({need.code for need in pursuit.needs}),
-            causes=sorted({cause.code for cause in pursuit.causes}),
-            asks=pursuit.asks,
+            needs=sorted({need.code for need in tracked.needs}),
+            causes=sorted({cause.code for cause in tracked.causes}),
+            asks=tracked.asks,
         )
 
     def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:

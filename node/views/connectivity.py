@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from comity.node.coalition.connectivity import ADD_ADDRESS, Meeting, listed, meeting, with_address
+from comity.node.coalition.connectivity import ADD_ADDRESS, MemberConnectivity, listed, meeting, with_address
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.protocol.bodies.governance import Address
 from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.toml_values import date_of
@@ -22,7 +22,7 @@ CATCHING_UP_S: Final = 20
 """A node that meets a quorum usually votes some seconds after it has connected. Until then its decline is no fault."""
 
 
-class Sight:
+class ConnectionView:
     """The connections of one coalition, as this node knows them. Runs in the worker's thread.
 
     Attributes:
@@ -32,7 +32,7 @@ class Sight:
         earlier: the members that run a release without relays.
     """
 
-    def __init__(self, core: CoalitionCore, seen: Mapping[str, Seen]) -> None:
+    def __init__(self, core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> None:
         self._core, self._own = core, core.identity.member
         epoch = core.holdings.epoch
         self._members = frozenset(epoch.members if self._own in epoch.members else ())
@@ -58,14 +58,14 @@ class Sight:
         each = self.met.get(member)
         return member_of(each.relay) if each is not None and each.connected and each.relay else ""
 
-    def now(self) -> tuple[Meeting, list[str]]:
+    def now(self) -> tuple[MemberConnectivity, list[str]]:
         """Who meets while the members that this node does not reach stay away, and the same in sentences."""
         found = meeting(self._members - self._away, self.dialable, self.earlier)
         said = [self._why_apart()] if self._always.apart else []
         if found.apart != self._always.apart:
             said.append(f"{found.pairs()} without {listed(self._away)}, which this node does not reach")
         if found.depends_on not in self.published:
-            found = Meeting(found.apart)
+            found = MemberConnectivity(found.apart)
         elif self._connected:
             said.append(
                 f"every decision depends on {found.depends_on}: the other members meet only through it"
@@ -139,7 +139,7 @@ class Sight:
     def _still_starting(self) -> tuple[int, list[str]]:
         """The time of the newest held request, and the members that were connected long before it and not ready."""
         held = (each for each in self._core.requester.under_way() if each.standing == "held")
-        newest = max(held, key=lambda pursuit: pursuit.asked_at, default=None)
+        newest = max(held, key=lambda tracked: tracked.asked_at, default=None)
         if newest is None:
             return 0, []
         asked = int(newest.asked_at)

@@ -57,8 +57,8 @@ def departure(core: CoalitionCore, member: str) -> Departure:
             (row["member"], row["state"]) == (member, "in force") for row in credentials(core)
         ),
         "intents": sum(
-            any(_has_say(member, r) for r in _read(core, pursuit.intent.body.inputs()))
-            for pursuit in core.requester.under_way()
+            any(_has_say(member, r) for r in _read(core, tracked.intent.body.inputs()))
+            for tracked in core.requester.under_way()
         ),
     }
 

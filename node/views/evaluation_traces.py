@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.attestation.authority.credentials import Chain, links_from, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.offline import case_of, differences
-from comity.attestation.judgement.adverse import Adverse, weigh_adverse
+from comity.attestation.judgement.adverse import AdverseEffects, weigh_adverse
 from comity.attestation.judgement.approvals import approvals_for
 from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement
 from comity.attestation.judgement.claims import columns_within
@@ -260,7 +260,7 @@ def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWork
 # By whose authority, on which evidence, with whose approval, against whose word
 
 
-def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: Adverse) -> WorkingAuthority:
+def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: AdverseEffects) -> WorkingAuthority:
     """The requester, its chain of credentials, and the launch ticket."""
     governance, t = case.governance, case.ask.body.t
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
@@ -345,7 +345,7 @@ def _is_approval(record: AnyRecord) -> bool:
     return isinstance(record.body, Observation) and record.body.claim == "approval"
 
 
-def _adverse(case: Case, adverse: Adverse) -> WorkingAdverse:
+def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
     """The adverse records, and the records that do not count because of them."""
     held = {record.id: record for record in case.candidates}
     return {

@@ -30,8 +30,8 @@ def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[
     If the epoch has publishers, it says whether their reference values name its code, and its packages.
     """
     holdings, decision = core.holdings, newest_decision(core, intent)
-    pursuit = core.requester.peek(intent.id)
-    is_decided = decision is not None and (pursuit is None or pursuit.standing not in UNDECIDED)
+    tracked = core.requester.peek(intent.id)
+    is_decided = decision is not None and (tracked is None or tracked.standing not in UNDECIDED)
     ask = holdings.get(decision.body.ask, Ask) if is_decided and decision is not None else None
     governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
     named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
@@ -44,7 +44,7 @@ def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[
         t = ask.body.t
     else:
         # An intent that this node pursues is appraised as its next ask would be.
-        t = core.clock.now() if pursuit is not None else newest.header.at
+        t = core.clock.now() if tracked is not None else newest.header.at
         relied = gather(intent, holdings, t, (newest,)).named
     found, _ = appraise(intent, relied, governance.epoch, t, governance.edition)
     shown = {

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         WrongVersionDetails,
     )
 
-Made: TypeAlias = VerifiedRecord[Actuation]
+VersionRecord: TypeAlias = VerifiedRecord[Actuation]
 
 STATES: Final[tuple[WrongState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
 """The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
@@ -145,7 +145,7 @@ def wrong_version(core: CoalitionCore, made: AnyRecord) -> WrongVersionDetails |
     }
 
 
-def _in_its_place(core: CoalitionCore, made: Made) -> StandingVersion | None:
+def _in_its_place(core: CoalitionCore, made: VersionRecord) -> StandingVersion | None:
     """The version that is used instead; None if there is none."""
     body = made.body
     for head in standing_heads(core, body.asset, body.partition, made.header.realm):
@@ -162,7 +162,7 @@ def _is_barred(core: CoalitionCore, version: bytes) -> bool:
     return any(cause.code != OUT for made in versions for cause in why_not_read(core, made))
 
 
-def _cause(core: CoalitionCore, made: Made, row: VersionReport) -> TermForm:
+def _cause(core: CoalitionCore, made: VersionRecord, row: VersionReport) -> TermForm:
     """One report as a sentence."""
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
@@ -199,7 +199,7 @@ def _cause(core: CoalitionCore, made: Made, row: VersionReport) -> TermForm:
     )
 
 
-def _input_named(core: CoalitionCore, made: Made, beginning: str) -> str:
+def _input_named(core: CoalitionCore, made: VersionRecord, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
     named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
     source = core.holdings.get(named, Actuation)
@@ -219,7 +219,7 @@ def _input_named(core: CoalitionCore, made: Made, beginning: str) -> str:
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 
 
-def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> str:
+def _message(made: VersionRecord, state: WrongState, stands: StandingVersion | None) -> str:
     instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
     match state:
         case "rolled_back":
@@ -233,7 +233,12 @@ def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> s
 
 
 def _deed(
-    core: CoalitionCore, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool
+    core: CoalitionCore,
+    made: VersionRecord,
+    state: WrongState,
+    stands: StandingVersion | None,
+    *,
+    is_old: bool,
 ) -> str:
     if stands is not None and stands["generation"] > made.body.generation:
         return "A newer version replaces it. Nothing is left to do."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from comity.node.store.rows import Filed
+from comity.node.store.rows import FiledRecord
 from comity.protocol.bodies.execution import Actuation, ShareRelease
 
 if TYPE_CHECKING:
@@ -20,13 +20,13 @@ class KeyHolders:
         self._writers: dict[bytes, str] = {}
         self._rows: dict[tuple[str, str, str], tuple[KeyHolder, set[bytes]]] = {}
 
-    def add_version(self, row: Filed, made: Actuation, who: str) -> None:
+    def add_version(self, row: FiledRecord, made: Actuation, who: str) -> None:
         """Read a version that is asked about. The step that wrote it sealed had its key."""
         self._writers[row.id] = row.member
         if made.seal:
             self._count(who, "write", "", row.at, [row.id])
 
-    def add_giving(self, row: Filed) -> None:
+    def add_giving(self, row: FiledRecord) -> None:
         """Read a record of keys. Only the writer of a version can know who got its key."""
         if row.kind == "share_release" and (given := row.read(ShareRelease)) is not None:
             versions = [each for each in given.versions if self._writers.get(each) == row.member]

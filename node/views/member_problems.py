@@ -15,8 +15,8 @@ from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
-from comity.node.core.peers import Seen
-from comity.node.views.connectivity import Sight
+from comity.node.core.peers import PeerConnection
+from comity.node.views.connectivity import ConnectionView
 from comity.protocol.bodies import accountability
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.writing.identifiers import member_of
@@ -44,7 +44,7 @@ class MemberProblem:
 
 
 def problem_of(
-    core: CoalitionCore, member: str, seen: Mapping[str, Seen], *, connected: bool
+    core: CoalitionCore, member: str, seen: Mapping[str, PeerConnection], *, connected: bool
 ) -> MemberProblem:
     """The problem of a member, or of this node itself; without a sentence if there is none."""
     if member == core.identity.member:
@@ -75,14 +75,14 @@ def voting_members(core: CoalitionCore) -> frozenset[str]:
     return frozenset(voting) - holdings.discounted(holdings.epoch.id)
 
 
-def undecidable(core: CoalitionCore, seen: Mapping[str, Seen]) -> str:
+def undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
     """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
     if core.is_set_back:
         return (
             "this node's disk was set back, or its store was changed. It signs nothing until it has a new key."
             f" Stop the node, and run `{core.renewing}`"
         )
-    return Sight(core, seen).undecidable()
+    return ConnectionView(core, seen).undecidable()
 
 
 def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
@@ -139,7 +139,7 @@ def _second_node(core: CoalitionCore, member: str) -> MemberProblem:
     )
 
 
-def _own(core: CoalitionCore, seen: Mapping[str, Seen]) -> MemberProblem:
+def _own(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
     now, own = core.clock.now(), core.identity
     certificate = core.holdings.get(own.author.authority, NodeCertificate)
     ends = certificate_end(core)

@@ -20,7 +20,7 @@ from comity.node.client.problems import Refused, not_found
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
-from comity.node.core.peers import Seen
+from comity.node.core.peers import PeerConnection
 from comity.node.facts.answers import answer, claimed_outputs
 from comity.node.facts.approvers import approvals_shown, classes_held
 from comity.node.facts.causes_shown import causes_shown, with_modes
@@ -38,7 +38,7 @@ from comity.node.facts.intent_status import (
 )
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.messages.terms import need_form, obligation_form
-from comity.node.views.connectivity import Sight
+from comity.node.views.connectivity import ConnectionView
 from comity.node.views.intent_evidence import evidence_shown
 from comity.node.views.log_state import log_status
 from comity.node.views.member_problems import (
@@ -95,7 +95,7 @@ def status(
     core: CoalitionCore,
     connected: frozenset[str],
     addresses: tuple[str, ...],
-    seen: Mapping[str, Seen],
+    seen: Mapping[str, PeerConnection],
 ) -> NodeStatus:
     """The state of the node: its connections, whether a decision is possible, and what waits.
 
@@ -108,7 +108,7 @@ def status(
     reachable = (connected | {me.member}) & set(epoch.members)
     voting, proofs = voting_members(core), proofs_held(core)
     problems = {name: problem_of(core, name, seen, connected=name in reachable) for name in epoch.members}
-    apart, sight = undecidable(core, seen), Sight(core, seen)
+    apart, sight = undecidable(core, seen), ConnectionView(core, seen)
     meeting, sentences = sight.now()
     return {
         "member": me.member,
@@ -160,7 +160,9 @@ def status(
     }
 
 
-def _nodes_seen(member: str, reachable: AbstractSet[str], seen: Mapping[str, Seen]) -> list[PeerNode]:
+def _nodes_seen(
+    member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
+) -> list[PeerNode]:
     return [
         {"node": node, "connected": each.connected and member in reachable, "since": each.since}
         for node, each in sorted(seen.items())
@@ -168,7 +170,7 @@ def _nodes_seen(member: str, reachable: AbstractSet[str], seen: Mapping[str, See
     ]
 
 
-def _since(member: str, reachable: AbstractSet[str], seen: Mapping[str, Seen]) -> int:
+def _since(member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]) -> int:
     """Since when a member is connected or not; 0 if it was never connected since this node started."""
     up = member in reachable
     times = [s.since for node, s in seen.items() if member_of(node) == member and s.connected == up]
@@ -181,17 +183,17 @@ def _versions(core: CoalitionCore, member: str) -> list[str]:
 
 def _waiting_first(core: CoalitionCore) -> list[WaitingBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
-    pursuits = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in UNDECIDED]
-    pursuits.sort(key=lambda pursuit: (pursuit.intent.header.at, pursuit.intent.id), reverse=True)
+    tracked_intents = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
+    tracked_intents.sort(key=lambda tracked: (tracked.intent.header.at, tracked.intent.id), reverse=True)
     return [
         {
-            "intent": pursuit.intent.id.hex(),
-            "standing": pursuit.standing,
-            "at": pursuit.intent.header.at,
-            "assets": [group.asset for group in pursuit.intent.body.classes],
-            "needs": [plain_term(need_form(need)) for need in pursuit.needs],
+            "intent": tracked.intent.id.hex(),
+            "standing": tracked.standing,
+            "at": tracked.intent.header.at,
+            "assets": [group.asset for group in tracked.intent.body.classes],
+            "needs": [plain_term(need_form(need)) for need in tracked.needs],
         }
-        for pursuit in pursuits[:STATUS_WAITING_MAX]
+        for tracked in tracked_intents[:STATUS_WAITING_MAX]
     ]
 
 
@@ -403,8 +405,8 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
 
 def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
-    pursuit = core.requester.pursuit(record.id)
-    if pursuit is None:
+    tracked = core.requester.tracked(record.id)
+    if tracked is None:
         decision = newest_decision(core, record)
         return partner_told(core, record), (
             {} if decision is None else {"outcome": outcome_of(decision.body, record.body)}
@@ -416,8 +418,8 @@ def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOf
         "needs": needs,
         "votes": standing.votes,
         "declined": declined(core, record, classes_wanted(needs)),
-        "permit": pursuit.permit.id.hex() if pursuit.permit is not None else "",
-        "refusal": pursuit.refusal.id.hex() if pursuit.refusal is not None else "",
+        "permit": tracked.permit.id.hex() if tracked.permit is not None else "",
+        "refusal": tracked.refusal.id.hex() if tracked.refusal is not None else "",
     }
     return known, {
         "outcome": standing.outcome,
@@ -426,8 +428,8 @@ def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOf
         "way": standing.way,
         "ways": [plain_way(way) for way in standing.ways],
         "way_reason": standing.way_reason,
-        "asks": pursuit.asks,
-        "ask": pursuit.ask.id.hex() if pursuit.ask is not None else "",
+        "asks": tracked.asks,
+        "ask": tracked.ask.id.hex() if tracked.ask is not None else "",
     }
 
 

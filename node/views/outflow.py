@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
 from comity.node.core.core import CoalitionCore
-from comity.node.store.rows import Filed, filed_of
+from comity.node.store.rows import FiledRecord, filed_of
 from comity.node.views.uses import in_portions, may_have_run
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Start
 from comity.protocol.deciding.extracts import source_of
@@ -65,7 +65,7 @@ class Outflow:
                     break
         return last
 
-    def _note(self, core: CoalitionCore, row: Filed, assets: dict[bytes, str]) -> Iterator[None]:
+    def _note(self, core: CoalitionCore, row: FiledRecord, assets: dict[bytes, str]) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
         is_own, found = row.member == core.identity.member, set[tuple[Exit, str]]()
         if row.kind == "observation":
@@ -110,7 +110,7 @@ def _own_asset(core: CoalitionCore, version: bytes) -> str:
     return next((made.asset for each in own if (made := filed_of(each, 0).read(Actuation))), "")
 
 
-def _happened(core: CoalitionCore, row: Filed, output: str) -> int:
+def _happened(core: CoalitionCore, row: FiledRecord, output: str) -> int:
     """The time of a copy, of the start of an own output, or of a partner's request that may have run; else 0."""
     if not output:
         return row.at if row.kind == "observation" or may_have_run(core, row) else 0

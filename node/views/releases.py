@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from comity.attestation.machines.releasing import (
     MEMBER,
-    Lacking,
+    ReleaseNeeds,
     agreements,
     recipients_waited_for,
     subject_of,
@@ -230,7 +230,7 @@ def _waiting(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) 
 
 def _lacking(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
-) -> Iterator[tuple[str, str, Lacking]]:
+) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member
     for asset, made in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():

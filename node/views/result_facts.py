@@ -17,7 +17,7 @@ from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.record_lookup import target_of
 from comity.node.facts.result_viewers import classes_to_look
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.messages.pooled import PADDED
 from comity.node.messages.terms import obligation_form
@@ -77,7 +77,7 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
     }
 
 
-def _newer(core: CoalitionCore, made: Made) -> Iterator[str]:
+def _newer(core: CoalitionCore, made: VersionRecord) -> Iterator[str]:
     slot = filed_as(made.body.asset, made.header.realm), made.body.partition
     results = (
         e for head in core.store.heads(*slot, coalition=core.coalition) for e in results_in(core, head)
@@ -87,7 +87,7 @@ def _newer(core: CoalitionCore, made: Made) -> Iterator[str]:
         yield f"A newer version waits: version {newest}."
 
 
-def _guessable(core: CoalitionCore, made: Made) -> Iterator[str]:
+def _guessable(core: CoalitionCore, made: VersionRecord) -> Iterator[str]:
     if made.body.content.salted:
         return
     yield "Its digest is not salted: every member can confirm a guess at its content, also if you decline."
@@ -95,7 +95,7 @@ def _guessable(core: CoalitionCore, made: Made) -> Iterator[str]:
         yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
 
 
-def _everybody(core: CoalitionCore, made: Made) -> str:
+def _everybody(core: CoalitionCore, made: VersionRecord) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
     members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
     others = words.row(sorted(members - {core.identity.member}))
@@ -118,7 +118,7 @@ def _recipient(core: CoalitionCore, result: Result) -> str:
     }.get(result.state, f"{who} gets no copy: {result.reason}.")
 
 
-def _limits(core: CoalitionCore, made: Made, read: Sequence[Data]) -> Iterator[str]:
+def _limits(core: CoalitionCore, made: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
     records = [(core, made), *core.coalitions.twins(core, made)]
     permits = [(e, found) for e, twin in records if (found := read_version(twin.body, e.holdings.get))]

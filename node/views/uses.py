@@ -26,7 +26,7 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.audit_mode_outcomes import seen_in
 from comity.node.facts.record_lookup import target_of
 from comity.node.messages.version_states import NOT_REACHED
-from comity.node.store.rows import Filed, in_pages
+from comity.node.store.rows import FiledRecord, in_pages
 from comity.node.views.keys import KeyHolders
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
@@ -71,7 +71,7 @@ class Period:
 
 
 @dataclass(frozen=True, slots=True)
-class _Named:
+class _UseSubject:
     """An asset, one of its partitions, or one of its versions.
 
     Attributes:
@@ -86,7 +86,7 @@ class _Named:
         return self.wanted is None or not self.wanted.isdisjoint(versions)
 
 
-def _named(core: CoalitionCore, name: str) -> Generator[None, None, _Named]:
+def _named(core: CoalitionCore, name: str) -> Generator[None, None, _UseSubject]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
@@ -96,23 +96,23 @@ def _named(core: CoalitionCore, name: str) -> Generator[None, None, _Named]:
     asset = asset_id(core, path)
     known = next(_versions(core, asset), None)
     if known and not partition:
-        return _Named(asset)
+        return _UseSubject(asset)
     if known:
         found: set[bytes] = set()
         for page in _versions(core, asset):
             found |= {row.id for row in page if (made := row.read(Actuation)) and made.partition == partition}
             yield
         if found:
-            return _Named(asset, partition, frozenset(found))
+            return _UseSubject(asset, partition, frozenset(found))
     elif _readers(core, asset, Period()) or core.store.observations(asset) or _is_offered_file(core, asset):
-        return _Named(asset)
+        return _UseSubject(asset)
     target = target_of(core, name)
     record = core.holdings.get(target)
     if record is None or not isinstance(record.body, Actuation):
         kind = record.header.kind if record is not None else ""
         missing = f"this node holds no record with the id {target.hex()}"
         raise not_found(target, kind, "an asset or a version", missing, "")
-    return _Named(record.body.asset, record.body.partition, frozenset({target}))
+    return _UseSubject(record.body.asset, record.body.partition, frozenset({target}))
 
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
@@ -122,11 +122,11 @@ def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
 
-def _versions(core: CoalitionCore, asset: str) -> Iterator[list[Filed]]:
+def _versions(core: CoalitionCore, asset: str) -> Iterator[list[FiledRecord]]:
     return in_portions(partial(core.store.versions, core.coalition, asset))
 
 
-def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed]]:
+def in_portions(query: Callable[[int, int], list[FiledRecord]]) -> Iterator[list[FiledRecord]]:
     return in_pages(query, PORTION)
 
 
@@ -177,7 +177,7 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         Refused: `not_found`, with the nearest name.
     """
     named = yield from _named(core, name)
-    found = _Found(core, named, period)
+    found = _UsesCollector(core, named, period)
     readers: set[int] = set()
     for page in _versions(core, named.asset):
         for row in page:
@@ -210,10 +210,10 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
     }
 
 
-class _Found:
+class _UsesCollector:
     """The uses of an asset, and its copies, as its records are read."""
 
-    def __init__(self, core: CoalitionCore, named: _Named, period: Period) -> None:
+    def __init__(self, core: CoalitionCore, named: _UseSubject, period: Period) -> None:
         self._core = core
         self._named = named
         self._period = period
@@ -229,12 +229,12 @@ class _Found:
         """The number of versions whose records name no content."""
         self._counted: set[tuple[bytes, str]] = set()
         """The intents under which something was made from the asset, each with what was made."""
-        self._requests: dict[bytes, Filed | None] = {}
+        self._requests: dict[bytes, FiledRecord | None] = {}
         """The intents that read the asset. None if there is a result, or if the intent is of another time."""
         self._unasked: dict[bytes, int] = {}
         """By intent: the time of an own result without a request before it."""
 
-    def add_version(self, row: Filed) -> None:
+    def add_version(self, row: FiledRecord) -> None:
         """Read a version of the asset, and the records of its copies and of looks at it."""
         made = row.read(Actuation)
         if made is None:
@@ -261,14 +261,14 @@ class _Found:
                     {"who": who, "at": at, "partition": made.partition, "generation": made.generation}
                 )
 
-    def add_reader(self, row: Filed) -> None:
+    def add_reader(self, row: FiledRecord) -> None:
         """Read an intent or an actuation that has a version of the asset among its inputs."""
         if row.kind == "intent":
             self._requests[row.id] = row if row.at in self._period else None
         else:
             self._add_result(row)
 
-    def _add_result(self, row: Filed) -> None:
+    def _add_result(self, row: FiledRecord) -> None:
         made, heading = row.read(Actuation), row.read_header()
         if made is None or heading is None or heading.outcome not in ("promoted", "staged"):
             return
@@ -310,7 +310,13 @@ class _Found:
         return self._people[authority]
 
     def _count(
-        self, row: Filed, intent: bytes, authority: bytes, purpose: str, asset: str, without_result: int = 0
+        self,
+        row: FiledRecord,
+        intent: bytes,
+        authority: bytes,
+        purpose: str,
+        asset: str,
+        without_result: int = 0,
     ) -> None:
         who, kind = self._person(authority)
         if is_answer(asset):
@@ -367,7 +373,7 @@ def _partner(member: str) -> str:
     return "every member" if member == EVERYBODY else member
 
 
-def may_have_run(core: CoalitionCore, request: Filed) -> bool:
+def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
     """Whether a step without a result here may have read its inputs.
 
     An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
@@ -491,7 +497,7 @@ class _Descendant:
     """
 
     holder: CoalitionCore
-    row: Filed
+    row: FiledRecord
     made: Actuation
     source: str
     steps: int

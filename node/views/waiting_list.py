@@ -64,19 +64,19 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
     rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_results(core)]
     rows += _left_out(core)
-    for pursuit in core.requester.under_way():
-        if pursuit.standing not in UNDECIDED:
+    for tracked in core.requester.under_way():
+        if tracked.standing not in UNDECIDED:
             continue
-        standing = answer(core, pursuit.intent.id, restrictions=True)
+        standing = answer(core, tracked.intent.id, restrictions=True)
         row: dict[str, Any] = {
-            **intent_row(core, pursuit.intent),
+            **intent_row(core, tracked.intent),
             "causes": with_modes(core, standing.causes),
-            "needs": [_needed(core, need, pursuit.intent) for need in standing.needs],
+            "needs": [_needed(core, need, tracked.intent) for need in standing.needs],
             "votes": standing.votes,
-            "asks": pursuit.asks,
+            "asks": tracked.asks,
             # Asking again does not bring back a member that has left.
             "goes_on_by_itself": all(need.code != "membership" for need in standing.needs)
-            and (pursuit.standing != "deferred" or pursuit.ask_next is not None),
+            and (tracked.standing != "deferred" or tracked.ask_next is not None),
         }
         rows.append(cast("WaitingSummary", row))
     for asked, needs in approvals_wanted(core):

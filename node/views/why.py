@@ -97,7 +97,7 @@ REFUSALS_SHOWN_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class WhySubject:
     """The subject of a question.
 
     Attributes:
@@ -178,7 +178,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
     }
 
 
-def _is_stored(core: CoalitionCore, asked: Asked) -> bool | None:
+def _is_stored(core: CoalitionCore, asked: WhySubject) -> bool | None:
     """Whether the record of the newest version names the column; None if it names no columns."""
     made = (
         core.holdings.get(asked.head.actuation, Actuation)
@@ -189,7 +189,7 @@ def _is_stored(core: CoalitionCore, asked: Asked) -> bool | None:
     return column_key(column_spelled(asked.column)) in keys if keys else None
 
 
-def _is_of_others(core: CoalitionCore, asked: Asked) -> bool:
+def _is_of_others(core: CoalitionCore, asked: WhySubject) -> bool:
     """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
     if not core.coalitions.are_several or asked.intents or asked.head is not None:
         return False
@@ -212,7 +212,7 @@ def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
     return False
 
 
-def _refused(core: CoalitionCore, asked: Asked) -> list[BridgeRefusal]:
+def _refused(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
         newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
@@ -281,13 +281,13 @@ def _needed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
     return {made.body.intent for made in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
-def _by_name(core: CoalitionCore, name: str) -> Asked | None:
+def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
     """A run, an asset, or a column of an asset."""
     asked = _by_run(core, name) or _by_asset(core, name)
     return (_by_column(core, name) if asked is None or asked.is_unmade else None) or asked
 
 
-def _by_id(core: CoalitionCore, name: str) -> Asked | None:
+def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     """The record whose id begins with the text, if there is an intent behind it."""
     found = named_by_id(core, name)
     if found is None:
@@ -305,7 +305,7 @@ def _by_id(core: CoalitionCore, name: str) -> Asked | None:
             404,
             f"comity record show {record_id[:16]} says what it is",
         )
-    return Asked(kind, record_id, (intent,))
+    return WhySubject(kind, record_id, (intent,))
 
 
 def _intent_of(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
@@ -317,7 +317,7 @@ def _intent_of(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | Non
     return next((core.holdings.get(each) for each in candidates if core.store.holds([each])), None)
 
 
-def _by_run(core: CoalitionCore, name: str) -> Asked | None:
+def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     """The intents of a run. Each intent names its run (`RunReference`).
 
     If the run asked for the same work as another run, the intents are those of the other run.
@@ -330,7 +330,7 @@ def _by_run(core: CoalitionCore, name: str) -> Asked | None:
         # The run may wait for intents of another run.
         intents |= {bytes.fromhex(step.intent) for step in held.steps if step.intent}
     if intents or held is not None or any(form.run == name for _, form in core.refusals):
-        return Asked("run", name, _verified(core, intents), held=held)
+        return WhySubject("run", name, _verified(core, intents), held=held)
     if len(name) < ID_DIGITS_MIN:
         return None
     known = {*core.store.runs_asking(core.coalition, name), *(each.run for each in held_runs(core))}
@@ -341,7 +341,7 @@ def _by_run(core: CoalitionCore, name: str) -> Asked | None:
     return _by_run(core, runs[0]) if runs else None
 
 
-def _by_column(core: CoalitionCore, name: str) -> Asked | None:
+def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
     """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
     asset, _, column = name.partition("@")[0].rpartition(".")
     # The domain of a member has dots, too.
@@ -355,7 +355,7 @@ def _by_column(core: CoalitionCore, name: str) -> Asked | None:
     return replace(found, column=column) if has_own_entry or not found.is_unmade else None
 
 
-def _by_asset(core: CoalitionCore, name: str, column: str = "") -> Asked | None:
+def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
     """An asset, with the newest intents that would make it, and the intent of its newest version.
 
     Args:
@@ -380,7 +380,7 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> Asked | None:
     found = (core.holdings.get(each.actuation, Actuation) for each in (head, made) if each is not None)
     behind = [record.body.intent for record in found if record is not None]
     intents = {*asking, *behind}
-    return Asked("asset", asset, _verified(core, intents), partition, head, made)
+    return WhySubject("asset", asset, _verified(core, intents), partition, head, made)
 
 
 def _is_run_id(text: str) -> bool:
@@ -449,7 +449,9 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
 # What is said of each intent
 
 
-def _decision_meant(core: CoalitionCore, subject: Asked, intent: VerifiedRecord[Intent]) -> Decision | None:
+def _decision_meant(
+    core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
+) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
     named = [each.actuation for each in (subject.made, subject.head) if each is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
@@ -463,7 +465,7 @@ def _decision_meant(core: CoalitionCore, subject: Asked, intent: VerifiedRecord[
     return newest_decision(core, intent)
 
 
-def _outputs_meant(subject: Asked, intent: Intent, permit: Permit) -> list[PermittedClass]:
+def _outputs_meant(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedClass]:
     """The claims of a permit for the asset and the partition whose column was named."""
     return [
         each
@@ -473,7 +475,7 @@ def _outputs_meant(subject: Asked, intent: Intent, permit: Permit) -> list[Permi
     ]
 
 
-def _classes_withheld(subject: Asked, intent: Intent, permit: Permit) -> list[str]:
+def _classes_withheld(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
     meant, column = _outputs_meant(subject, intent, permit), column_spelled(subject.column)
     return sorted({name for each in meant for name in each.classes_withholding(column)})
@@ -489,7 +491,7 @@ def _governance_of(core: CoalitionCore, permit: Permit) -> Governance | None:
 
 
 def _column_classes(
-    core: CoalitionCore, subject: Asked, intent: Intent, permit: Permit
+    core: CoalitionCore, subject: WhySubject, intent: Intent, permit: Permit
 ) -> list[ColumnOrigin]:
     """The classes of the column that was named."""
     meant = _outputs_meant(subject, intent, permit)
@@ -519,7 +521,7 @@ def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[Term]:
 
 
 def _written(
-    core: CoalitionCore, subject: Asked, intent: Intent, permit: VerifiedRecord[Permit]
+    core: CoalitionCore, subject: WhySubject, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
     named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
@@ -554,7 +556,7 @@ def _written(
 
 
 def _told(
-    core: CoalitionCore, subject: Asked, record: VerifiedRecord[Intent], code_before: str, codes: int
+    core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ReasonIntent:
     """One intent, with its decision and the work that followed."""
     decided = _decision_meant(core, subject, record)
@@ -590,7 +592,7 @@ def _told(
 
 
 def _statements(
-    core: CoalitionCore, subject: Asked, intent: Intent, decided: Decision
+    core: CoalitionCore, subject: WhySubject, intent: Intent, decided: Decision
 ) -> dict[str, list[CodeStatement]]:
     """By asset: the authorships and reviews that the votes of a decision counted."""
     ask = core.holdings.get(decided.body.ask, Ask)
@@ -607,7 +609,7 @@ def _statements(
     }
 
 
-def _codes(asked: Asked) -> list[tuple[str, int]]:
+def _codes(asked: WhySubject) -> list[tuple[str, int]]:
     """For each intent: the code that its step had just before, and how many versions its code had.
 
     After a deployment, a held run is asked for again with the new code.
@@ -670,7 +672,7 @@ def _why_discarded(core: CoalitionCore, made: AnyRecord) -> list[Term]:
     return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]
 
 
-def _is_about(core: CoalitionCore, form: RefusalForm, asked: Asked) -> bool:
+def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool:
     """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
     if asked.name not in form.assets:
         return False

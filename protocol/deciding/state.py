@@ -23,7 +23,7 @@ TAKING_BACK: Final = kinds_with("revokes")
 """Kinds that only certain keys may use on a subject. They are counted for each key, so no key crowds out another."""
 _Signer: TypeAlias = tuple[str, bytes]
 """A member and the id of one of its keys."""
-_Voice: TypeAlias = tuple[int, bytes]
+_RankedKey: TypeAlias = tuple[int, bytes]
 """The rank of a key and its id."""
 ORGANIZATION: Final = b""
 """Stands for all keys that are an organization's own."""
@@ -45,7 +45,7 @@ def _keep_first(ids: list[bytes], record_id: bytes) -> None:
     del ids[ADVERSE_PER_SUBJECT_MAX:]
 
 
-def _in_turn(voices: Mapping[_Voice, list[bytes]]) -> list[bytes]:
+def _in_turn(voices: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
     """The ids of one member's adverse records about a subject, at most `ADVERSE_PER_SUBJECT_MAX`.
 
     Keys of the same rank take turns, so no key crowds out another of its rank.
@@ -75,7 +75,7 @@ class State:
         self.unread = UnreadRecords()
         self._read = read
         self._by_id: dict[bytes, AnyRecord] = {}
-        self._reported: dict[bytes, dict[str, dict[_Voice, list[bytes]]]] = {}
+        self._reported: dict[bytes, dict[str, dict[_RankedKey, list[bytes]]]] = {}
         self._taken_back: dict[bytes, dict[_Signer, list[bytes]]] = {}
         self._organizations: dict[bytes, set[_Signer]] = {}
         self._numbered: dict[_Numbered, set[bytes]] = {}

@@ -68,7 +68,7 @@ _TOKEN: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class TomlFormat:
     """Says how files write the value of a field: `Annotated[bytes, Written(DIGEST, digest_of)]`.
 
     Attributes:
@@ -80,9 +80,9 @@ class Written:
     read: Callable[[Any], Any] | None = None
 
     @staticmethod
-    def of(form: Any) -> Written:
+    def of(form: Any) -> TomlFormat:
         """The way in which values of an annotated type are written."""
-        return next((each for each in get_args(form) if isinstance(each, Written)), Written(""))
+        return next((each for each in get_args(form) if isinstance(each, TomlFormat)), TomlFormat(""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class TomlDocument:
 
         Args:
             form: the fields of a table, or a class that has them; a tuple of such a class, for an array of tables; a
-                mapping whose names the user chooses; or a type that is annotated with `Written`.
+                mapping whose names the user chooses; or a type that is annotated with `TomlFormat`.
             key, value: the place of the value, and the value. By default the whole file is read.
 
         Raises:
@@ -172,7 +172,7 @@ class TomlDocument:
                 self.read(parts[0], (*key, name), name): self.read(parts[1], (*key, name), part)
                 for name, part in self._names(key, value).items()
             }
-        how = Written.of(form)
+        how = TomlFormat.of(form)
         plain = parts[0] if how.wanted and how.read is None else form
         if get_origin(plain) is tuple and fields_of(each := get_args(plain)[0]):
             if not isinstance(value, list):
@@ -206,7 +206,7 @@ class TomlDocument:
                 raise self.unknown((*key, name), tuple(fields))
         for name, field in fields.items():
             if field.required and name not in table:
-                said = Written.of(field.form).wanted or wanted.get(name, "required")
+                said = TomlFormat.of(field.form).wanted or wanted.get(name, "required")
                 raise self.error((*key, name), f"missing; it is {said}")
 
     def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:

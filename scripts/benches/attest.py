@@ -23,7 +23,7 @@ import made_tpm
 from benches.figures import figure, lines, machine
 from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_collateral
 from comity.attestation.evidence.signatures import EcKey, RsaKey
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.deciding.evidence import Hardware, Quoted
 
@@ -33,12 +33,12 @@ CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
 CACHES = (certificates.read_file, certificates._signed, byte_readers.dotted, tdx_collateral._read)  # noqa: SLF001
 
 
-def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, Given]]:
+def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, VerifierContext]]:
     root = made_tpm.ROOT
     found = {
         "tpm2": (
             made_tpm.MadeTpm().quote(NONCE),
-            Given(T, NONCE, (root.certificate,), frozenset({root.digest})),
+            VerifierContext(T, NONCE, (root.certificate,), frozenset({root.digest})),
         )
     }
     if not vectors.is_dir():
@@ -48,18 +48,21 @@ def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, Given]]:
     def read(name: str) -> bytes:
         return (vectors / name).read_bytes()
 
-    amd, document = Given(T, None, (read("snp/milan_cert_chain.pem"),)), read("nitro/attestation_2.bin")
+    amd, document = (
+        VerifierContext(T, None, (read("snp/milan_cert_chain.pem"),)),
+        read("nitro/attestation_2.bin"),
+    )
     return found | {
         "snp": (Quoted(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
         "snp_vtpm": (
             Quoted(read("azure_snp_vtpm/evidence_v1.json")),
-            Given(1_790_000_000, None, amd.endorsements),
+            VerifierContext(1_790_000_000, None, amd.endorsements),
         ),
         "tdx": (
             Quoted(read("tdx/dcap_quote.dat")),
-            Given(T, None, (read("tdx/dcap_quote_collateral.json"),)),
+            VerifierContext(T, None, (read("tdx/dcap_quote_collateral.json"),)),
         ),
-        "nitro": (Quoted(document), Given(nitro.timestamp(document))),
+        "nitro": (Quoted(document), VerifierContext(nitro.timestamp(document))),
     }
 
 

@@ -107,11 +107,11 @@ class BenchNode:
         await self.service.call(partial(self.core.file, record, ()))
         await changed.wait()
         took = time.perf_counter() - began
-        pursuit = self.core.requester.pursuit(record.id)
-        if pursuit is None or pursuit.standing != "permitted":
-            why = pursuit.causes if pursuit else "no such intent"
+        tracked = self.core.requester.tracked(record.id)
+        if tracked is None or tracked.standing != "permitted":
+            why = tracked.causes if tracked else "no such intent"
             raise SystemExit(
-                f"not permitted: {pursuit.standing if pursuit else ''} {why} {pursuit and pursuit.declined}"
+                f"not permitted: {tracked.standing if tracked else ''} {why} {tracked and tracked.declined}"
             )
         await self.service.idle()
         return took
@@ -120,11 +120,11 @@ class BenchNode:
         """The sizes in bytes of the ask frame and the vote frame that were sent last."""
         from comity.protocol.exchange.frames import AskFrame, VoteFrame, encode_frame
 
-        pursuit = self.core.requester.pursuits()[-1]
-        if pursuit.ask is None:
+        tracked = self.core.requester.tracked_intents()[-1]
+        if tracked.ask is None:
             raise SystemExit("nothing was asked")
-        ask = AskFrame(ask=pursuit.ask.record.encoded(), records=tuple(r.encoded() for r in pursuit.attached))
-        vote = next(iter(pursuit.votes.values()))
+        ask = AskFrame(ask=tracked.ask.record.encoded(), records=tuple(r.encoded() for r in tracked.attached))
+        vote = next(iter(tracked.votes.values()))
         return len(encode_frame(ask)), len(encode_frame(VoteFrame(vote=vote.record.encoded())))
 
     async def latency(self, rounds: int, first: int, quorum: int) -> dict[str, Any]:

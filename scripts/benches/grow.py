@@ -21,7 +21,7 @@ from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
 from comity.protocol.writing.identifiers import sha256
 from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.port import MeasuredVersion, Slot
 from houses import short_folder
 
 DIGEST: Final = sha256(b"code").hex()
@@ -68,7 +68,7 @@ def decide_and_make(client: NodeClient, asset: str, run: str) -> None:
         raise SystemExit(f"not permitted: {answer.causes}")
     course = Course(PatientClient(client, DECIDED_S), form, answer)
     course.start(answer.outputs, has_read=False)
-    course.record_kept({Slot((asset,)): Measured(DIGEST, 1, "text/csv", 1, ())})
+    course.record_kept({Slot((asset,)): MeasuredVersion(DIGEST, 1, "text/csv", 1, ())})
 
 
 def measure(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:

@@ -18,9 +18,15 @@ from msgspec.structs import replace
 
 from comity.attestation.authority import recognised_coalitions, signing
 from comity.attestation.judgement import policy_facts
-from comity.attestation.machines.carrying import Collection
-from comity.attestation.machines.pending_intent import Pursuit
-from comity.attestation.machines.requester_events import Declined, Event, IntentFiled, StoreOwn, VoteArrived
+from comity.attestation.machines.carrying import PendingVoucher
+from comity.attestation.machines.pending_intent import TrackedIntent
+from comity.attestation.machines.requester_events import (
+    Event,
+    IntentFiled,
+    StoreOwn,
+    VoteArrived,
+    VoterAbstained,
+)
 from comity.attestation.machines.voter import AskArrived, StoreRecords, StoreVote
 from comity.attestation.policy import engine
 from comity.protocol.exchange.frames import (
@@ -125,7 +131,7 @@ class Network(Simulation):
                 message = AskFrame(ask.encoded(), tuple(each.encoded() for each in attached))
             case VoteArrived(_, vote):
                 message = VoteFrame(vote.encoded())
-            case Declined():
+            case VoterAbstained():
                 message = DeclineFrame(message.code, missing=message.missing)
             case _:
                 pass
@@ -142,20 +148,20 @@ class Network(Simulation):
                 admitted = self.world[name].holdings.admit(_anew(records)).admitted
             self.keep(name, (each.record for each in admitted))
 
-    def decide(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> Pursuit:
+    def decide(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
         """Let time pass until an intent has one of some standings."""
         name = intent.header.member
         self.request(name, IntentFiled(intent))
         for _ in range(TRIES_MAX):
             self.run(self.now + WAIT_S)
-            pursuit = self.world[name].requester.pursuit(intent.id)
-            if pursuit is not None and pursuit.standing in until:
-                return pursuit
-            if pursuit is None or not pursuit.is_under_way():
-                raise SystemExit(f"a step of {name} was not permitted: {pursuit and pursuit.causes}")
+            tracked = self.world[name].requester.tracked(intent.id)
+            if tracked is not None and tracked.standing in until:
+                return tracked
+            if tracked is None or not tracked.is_under_way():
+                raise SystemExit(f"a step of {name} was not permitted: {tracked and tracked.causes}")
         raise SystemExit(f"a step of {name} is still {self.settled.get(intent.id)}")
 
-    def collect(self, collection: Collection) -> None:
+    def collect(self, collection: PendingVoucher) -> None:
         """Ask all members for their words, as a carrier's node does, and wait for the answers."""
         carrier = collection.request.statement.carrier
 

@@ -49,7 +49,7 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class ExtractTable:
     """One table of an extract, as it was written.
 
     Attributes:
@@ -98,7 +98,7 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
     return left
 
 
-def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> Served:
+def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> ExtractTable:
     """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
     values = _values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in pq.read_schema(file).names))
@@ -108,7 +108,7 @@ def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> 
         if term.code in LISTS
         for name in columns_of(term.parameters, columns)
     }
-    table = Served(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
+    table = ExtractTable(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
     changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
     kinds = {any_case(each.column): str(each.amount) for each in changes if each.code == PSEUDONYM}
     earlier = [replace(each, lists=()) for each in values.replaced() if each.code == PSEUDONYM]
@@ -138,7 +138,7 @@ def _with_pseudonyms(files: Iterable[str]) -> set[str]:
     return found
 
 
-def compared(tables: Iterable[Served]) -> str:
+def compared(tables: Iterable[ExtractTable]) -> str:
     """A warning if the tables of a statement have pseudonyms of several owners' own keys; otherwise empty.
 
     Raises:
@@ -159,7 +159,7 @@ class Result:
         sources: for each column, the columns of the tables that it may be made from.
     """
 
-    tables: Sequence[Served]
+    tables: Sequence[ExtractTable]
     sources: Mapping[str, Sequence[str]]
 
     def require_no_copies(self, permitted: PermittedOutput) -> None:
@@ -203,7 +203,9 @@ class Result:
         earlier = Earlier(sorted(each for table in self.tables for each in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
         met = lists_met([({any_case(name) for name in each.columns}, each.lists) for each in self.tables])
-        result = Served([file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True)
+        result = ExtractTable(
+            [file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True
+        )
         terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
         for term in permitted.obligations:
             is_met = term.code in LISTS and _list_of(term, values) in met
@@ -243,7 +245,7 @@ class Result:
             raise chosen_by_agent(change, why)
 
 
-def _texts(table: Served, change: Change) -> set[bytes]:
+def _texts(table: ExtractTable, change: Change) -> set[bytes]:
     names = named(table.columns, change.column)
     columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.batches(name))
     return set[bytes]().union(*(texts_in(column, change) for column in columns))

@@ -27,8 +27,8 @@ from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
-from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
-from comity.steps.agent_queries.sources import Source, Wanted
+from comity.steps.agent_queries.extract_values import ExtractTable, Result, served, still_to_meet
+from comity.steps.agent_queries.sources import Source, WantedPartition
 from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
 from comity.steps.course.staged_output import StagedOutput
@@ -37,7 +37,7 @@ from comity.steps.permits.column_names import any_case, as_permitted, named
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.port import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq
 from comity.steps.tables.data_frames import PANDAS, in_one
@@ -65,11 +65,11 @@ class Extract:
     in_memory: bool = False
     files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     reads: list[ReadForm] = field(default_factory=list[ReadForm])
-    served: dict[str, Served] = field(default_factory=dict[str, Served])
+    served: dict[str, ExtractTable] = field(default_factory=dict[str, ExtractTable])
 
 
 @dataclass(frozen=True, slots=True)
-class Making:
+class ResultWork:
     """The work on a version that is made from an extract."""
 
     course: Course
@@ -146,7 +146,7 @@ def read_partition(
 
     for source in sources:
         try:
-            value = source.read(Wanted(table, partition, kept_in(course.answer), check, key_of))
+            value = source.read(WantedPartition(table, partition, kept_in(course.answer), check, key_of))
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
@@ -208,17 +208,17 @@ def _within(term: TermForm, names: Sequence[str]) -> list[TermForm]:
     return [replace(term, parameters=parameters) for parameters in for_columns(term.parameters, shown)]
 
 
-def _measured(files: Sequence[str]) -> Measured:
+def _measured(files: Sequence[str]) -> MeasuredVersion:
     digest, size, rows = hashlib.sha256(), 0, 0
     for name in files:
         with Path(name).open("rb") as file:
             hashlib.file_digest(file, lambda: digest)
             size += file.tell()
         rows += pq.read_metadata(name).num_rows
-    return Measured(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
+    return MeasuredVersion(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
 
 
-def begin_version(extract: Extract, client: PatientClient, permit: Permitted, results: Path) -> Making:
+def begin_version(extract: Extract, client: PatientClient, permit: Permitted, results: Path) -> ResultWork:
     """Begin the work on a version that is made from an extract, and is kept below the folder `results`.
 
     Raises:
@@ -239,10 +239,10 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
     slot = Slot(tuple(assets_as_written(output.asset).split("/")[1:]))
     course.sealable.add(output.asset)
     course.start([output], has_read=True)
-    return Making(course, store, slot, result)
+    return ResultWork(course, store, slot, result)
 
 
-def keep(making: Making, result: Path) -> Done:
+def keep(making: ResultWork, result: Path) -> Done:
     """Hold the result of a query to its permit, have it recorded, and put it in place.
 
     Raises:
@@ -261,7 +261,7 @@ def keep(making: Making, result: Path) -> Done:
         version.output = replace(version.output, keys=keys)
         output.check()
         output.record()
-    measured = cast("Measured", version.measured)
+    measured = cast("MeasuredVersion", version.measured)
     return Done(
         version=version.actuation,
         rows_made=0 if is_listed else measured.rows,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 if TYPE_CHECKING:
-    from comity.steps.agent_queries.sources import Wanted
+    from comity.steps.agent_queries.sources import WantedPartition
 
 _ROOT_FILES: Final = ("pyproject.toml", "setup.py", "workspace.yaml", "dagster.yaml")
 _SETTINGS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
@@ -22,7 +22,7 @@ _SOURCE: Final = "comity.dagster_bridge.projects.source:ProjectSource"
 class ProjectSource(Protocol):
     """Reads versions through the IO managers of a loaded project."""
 
-    def read(self, wanted: Wanted) -> object | None: ...
+    def read(self, wanted: WantedPartition) -> object | None: ...
 
     def release(self) -> None: ...
 
@@ -44,7 +44,7 @@ class Project:
     def has_changed(self) -> bool:
         return self._files != _states(self._files)
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         if self._loaded is None:
             source = pkgutil.resolve_name(_SOURCE)
             before = set(sys.modules)

@@ -18,7 +18,7 @@ from comity.node.client.look_forms import Look, LookPart, Stored
 from comity.node.client.runner_forms import Done, RunnerSettings
 from comity.steps.agent_queries.sources import file_of
 from comity.steps.permits.masking import with_persons
-from comity.steps.permits.obligations import MIN_GROUP_ROWS, Obliged
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, CountObligation
 from comity.steps.tables import csv_cells
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
@@ -198,7 +198,7 @@ class _Look:
             if time.monotonic() > self._ends:
                 raise _BoundError("`seconds`")
             if of_persons:
-                batch = with_persons(batch.select(names), [Obliged(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
+                batch = with_persons(batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
             hashes = map(_hashed, columns, map(self._keys.__getitem__, names))
             found.append(sum(hashes, np.zeros(len(batch), np.uint64)))

@@ -49,7 +49,7 @@ from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
 from comity.steps.agent_queries.projects import Project
 from comity.steps.agent_queries.result_rows import looked
-from comity.steps.agent_queries.sources import Source, Wanted, sources_at
+from comity.steps.agent_queries.sources import Source, WantedPartition, sources_at
 from comity.steps.agent_queries.table_schema import types_of
 from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
@@ -98,7 +98,7 @@ class _Place:
     source: Source
     among: list[Source]
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         value = self.source.read(wanted)
         if value is not None:
             self.among.sort(key=lambda place: place is not self)

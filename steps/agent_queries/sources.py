@@ -42,7 +42,7 @@ from comity.steps.storage.duckdb.connection import opened
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
-from comity.steps.storage.port import NO_KEY, UNBOUND, FileError, Measured, Slot
+from comity.steps.storage.port import NO_KEY, UNBOUND, FileError, MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
@@ -69,7 +69,7 @@ Check: TypeAlias = Callable[[str, int], ReadAnswer]
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedPartition:
     """One partition of a table. `way` names the place of results that are kept apart, as `kept_in` does."""
 
     table: Opened
@@ -82,7 +82,7 @@ class Wanted:
     def path(self) -> tuple[str, ...]:
         return tuple(assets_as_written(self.table.path).split("/"))
 
-    def admits(self, content: Measured | TableDigest | VersionFile) -> bool:
+    def admits(self, content: MeasuredVersion | TableDigest | VersionFile) -> bool:
         return self.check(content.digest, content.size).admitted
 
     def opened(self, file: VersionFile) -> ReadFile | LargeFile:
@@ -101,7 +101,7 @@ class Wanted:
 class Source(Protocol):
     """A place with data."""
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         """The table that the node admits; None if this place has none."""
         ...
 
@@ -140,7 +140,7 @@ class _Folder:
         self._root = root
         self._files: dict[tuple[str, str], list[Path]] = {}
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         for path in self.places(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
             file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_whole(path)
             if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
@@ -204,7 +204,7 @@ class _Database:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def read(self, wanted: Wanted) -> object | None:
+    def read(self, wanted: WantedPartition) -> object | None:
         own = DuckDBStorage(self._path)
         for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
             kept = storage.current(Slot(wanted.path, wanted.partition))
@@ -223,7 +223,7 @@ class _Database:
                         return rows
         return None
 
-    def _candidates(self, wanted: Wanted) -> Iterator[tuple[tuple[str, str], Table]]:
+    def _candidates(self, wanted: WantedPartition) -> Iterator[tuple[tuple[str, str], Table]]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
         columns: dict[tuple[str, str], set[str]] = {}
         with opened(self._path, writes=False) as connection:

@@ -12,7 +12,7 @@ from comity.node.client import NodeClient, ReadAnswer, ReadForm
 from comity.node.client.runner_forms import Described
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ColumnTypes
-from comity.steps.agent_queries.sources import Source, Wanted
+from comity.steps.agent_queries.sources import Source, WantedPartition
 from comity.steps.agent_queries.sql_types import selection, type_shown
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.duckdb_types import literal
@@ -39,7 +39,7 @@ def types_of(
         return replace(answer, admitted=answer.admitted and answer.bound)
 
     way = "staged" if wanted.realm == PRODUCTION else wanted.realm
-    values = (source.read(Wanted(table, partition, way, check)) for source in sources)
+    values = (source.read(WantedPartition(table, partition, way, check)) for source in sources)
     value = next((each for each in values if each is not None), None)
     if value is None:
         return {}

@@ -37,7 +37,7 @@ from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, words_of
+from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError
@@ -167,7 +167,7 @@ class Course:
         stated = set(map(asset_spelled, input_names))
         return any(name.partition("/")[2] == asset for name in governed if name not in stated)
 
-    def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
+    def read(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`."""
         version = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
         if version.sealed is not None and self._only_checks:
@@ -390,7 +390,7 @@ class Course:
         self.copied_from.update(output.asset for output in permitted if store.makes_copies)
         self.sealable.update(output.asset for output in permitted if store.seals)
 
-    def record_kept(self, contents: Mapping[Slot, Measured]) -> list[NewVersion]:
+    def record_kept(self, contents: Mapping[Slot, MeasuredVersion]) -> list[NewVersion]:
         """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
         new = [
             NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING
 
 from comity.steps.course.output import KeptOutput
 from comity.steps.engines.table import Query
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame
 
 if TYPE_CHECKING:
-    from comity.steps.engines.publishing import Published
+    from comity.steps.engines.publishing import PublishResult
 
 
 class EngineOutput(KeptOutput):
     """A table in an engine. `value` is a query or a frame of Spark, unless the step has written the table itself."""
 
-    _published: Published | None = None
+    _published: PublishResult | None = None
 
     @abstractmethod
-    def publish(self) -> Published:
+    def publish(self) -> PublishResult:
         """Apply the permit, check the rows and hash them, in one transaction of the engine."""
 
     @abstractmethod
-    def look(self) -> Mapping[str, Measured]:
+    def look(self) -> Mapping[str, MeasuredVersion]:
         """Check and hash the table that the step has written."""
 
     def apply(self) -> None:
@@ -33,5 +33,5 @@ class EngineOutput(KeptOutput):
             self._published = self.publish()
             self.restricted = self._published.restricted
 
-    def stored(self) -> Mapping[str, Measured]:
+    def stored(self) -> Mapping[str, MeasuredVersion]:
         return self.look() if self._published is None else self._published.contents

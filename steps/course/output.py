@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, final
 from comity.node.client import PermittedOutput
 from comity.steps.course.course import Course
 from comity.steps.course.versions import NewVersion
-from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.port import MeasuredVersion, Slot
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted
@@ -84,7 +84,7 @@ class KeptOutput(Output):
         """Do nothing by default: the step has stored the data already, so they can only be checked."""
 
     @abstractmethod
-    def stored(self) -> Mapping[str, Measured]:
+    def stored(self) -> Mapping[str, MeasuredVersion]:
         """The content of each partition, after `require_within` has passed it with all older rows."""
 
     def check(self) -> None:

@@ -12,7 +12,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import Heading
 from comity.steps.course.errors import ReadRefused, unanswered, unavailable
 from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
-from comity.steps.storage.port import NO_KEY, Found, words_of
+from comity.steps.storage.port import NO_KEY, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 
 C = TypeVar("C")
@@ -27,7 +27,7 @@ def verified(
     answer: StepAnswer | None = None,
     *,
     to_check: bool = False,
-) -> Found[C]:
+) -> StoredVersion[C]:
     """The version of one partition that the node admits. A sealed one still has to be `opened`.
 
     Args:
@@ -41,7 +41,7 @@ def verified(
         FileError: there is no version, or there are several.
     """
 
-    def ask(version: Found[C]) -> ReadAnswer:
+    def ask(version: StoredVersion[C]) -> ReadAnswer:
         form = ReadForm(
             intent=answer.intent if answer is not None else "",
             asset=asset.name,
@@ -69,7 +69,7 @@ def verified(
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
 
 
-def opened(version: Found[C], key_of: KeyOf | None = None) -> Found[C]:
+def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVersion[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
     Args:

@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from comity.steps.course.output import KeptOutput
-from comity.steps.project_stores.enforceable import Given, Held
-from comity.steps.storage.port import LAKE_TABLE, Measured, with_older_rows
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
+from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion, with_older_rows
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
@@ -24,19 +24,19 @@ class SavedOutput(KeptOutput):
         subjects: the subjects in each partition of that value.
     """
 
-    held: Held
-    given: Given | None = None
+    held: OutputUnderPermit
+    given: ValueSummary | None = None
     subjects: Mapping[str, Subjects] = {}
 
     @abstractmethod
-    def content(self, held: Held) -> Measured:
+    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of one partition as the store holds it now, checked against the permit."""
 
     def may_add(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
         return True
 
-    def stored(self) -> dict[str, Measured]:
+    def stored(self) -> dict[str, MeasuredVersion]:
         self.restricted = self.given.restricted if self.given is not None else None
         contents = {
             output.partition: self.content(replace(self.held, permitted=output)) for output in self.permitted
@@ -47,7 +47,7 @@ class SavedOutput(KeptOutput):
             for partition, content in contents.items()
         }
 
-    def _with_older_rows(self, content: Measured, rows: int) -> Measured:
+    def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
         """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
 
         `rows` is the number of stored rows in all partitions of this output.

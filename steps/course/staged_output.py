@@ -12,7 +12,7 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, unanswered
 from comity.steps.course.output import Output
 from comity.steps.course.versions import NewVersion
-from comity.steps.storage.declared_columns import NOTHING, Declared
+from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
 from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.port import Slot, portions
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in, sample_of
@@ -40,7 +40,7 @@ class StagedOutput(Output):
         course: Course,
         store: Store,
         tables: Mapping[Slot, object],
-        declared: Callable[[Slot], Declared] = lambda _: NOTHING,
+        declared: Callable[[Slot], DeclaredColumns] = lambda _: NOTHING,
     ) -> None:
         super().__init__(course, tables, dict(tables))
         self._store, self._declared, self._folder = store, declared, kept_in(course.answer)

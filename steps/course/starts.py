@@ -31,7 +31,7 @@ from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.storage.samples_and_previews import kept_in
 
 _LAPSES: Final = ("permit_expired", "voted_twice")
@@ -215,7 +215,7 @@ class BegunOutput:
     sealed: Keys = field(default_factory=Keys, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
 
-    def indexed(self, measured: Measured) -> Measured:
+    def indexed(self, measured: MeasuredVersion) -> MeasuredVersion:
         """Have the node keep the index of a version's subjects, if it has any. The record then names its digest.
 
         Raises:
@@ -231,7 +231,7 @@ class BegunOutput:
         return replace(measured, subjects=None, index=index)
 
     def actuation(
-        self, measured: Measured, duration_ms: int, withheld: Sequence[WithheldForm] = ()
+        self, measured: MeasuredVersion, duration_ms: int, withheld: Sequence[WithheldForm] = ()
     ) -> ActuationForm:
         """The request to record a version that can be promoted."""
         fields = self._shared_fields(measured)
@@ -256,7 +256,7 @@ class BegunOutput:
         }
         return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
 
-    def discard(self, measured: Measured, cause: TermForm, *, passed: bool = False) -> str:
+    def discard(self, measured: MeasuredVersion, cause: TermForm, *, passed: bool = False) -> str:
         """Have the node record that a version is discarded, and why. Returns the id of the record.
 
         Raises:
@@ -265,7 +265,7 @@ class BegunOutput:
         form = DiscardForm(**self._shared_fields(measured), causes=[cause], passed=passed)
         return self.client.discard(form).actuation
 
-    def _shared_fields(self, measured: Measured) -> dict[str, Any]:
+    def _shared_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
         """The fields that `ActuationForm` and `DiscardForm` share."""
         return {
             "intent": self.answer.intent,

@@ -21,16 +21,16 @@ from comity.node.client import (
 )
 from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
 from comity.steps.course.starts import BegunOutput
-from comity.steps.storage.declared_columns import NOTHING, Declared
+from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.port import FileError, Measured, Slot, Storage
+from comity.steps.storage.port import FileError, MeasuredVersion, Slot, Storage
 from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import OutputState
     from comity.steps.permits.restriction import Restricted
-    from comity.steps.storage.exchange.partner_copies import Copied
+    from comity.steps.storage.exchange.partner_copies import CopyOutcome
 
 _FORMS_BYTES: Final = 1_048_576
 """Size of the versions in one request after which no further one joins. The node takes four times as much."""
@@ -57,14 +57,14 @@ class NewVersion:
     output: BegunOutput
     prepared: Any = None
     restricted: Restricted | None = None
-    declared: Declared = NOTHING
+    declared: DeclaredColumns = NOTHING
     staged: Any = None
-    measured: Measured | None = None
+    measured: MeasuredVersion | None = None
     problem: UnwritableError | None = None
     became: OutputState = "not_made"
     actuation: str = ""
     sidecar: bytes = b""
-    copied: Copied | None = None
+    copied: CopyOutcome | None = None
 
     @property
     def permitted(self) -> PermittedOutput:
@@ -227,7 +227,9 @@ def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> Ste
     return error
 
 
-def _handle_failed_request(asked: Sequence[NewVersion], measured: Measured, error: NodeError) -> StepError:
+def _handle_failed_request(
+    asked: Sequence[NewVersion], measured: MeasuredVersion, error: NodeError
+) -> StepError:
     """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
     output, asset = asked[0].output, asked[0].permitted.asset
     what = f"{asset} is not recorded, so the previous version stays"

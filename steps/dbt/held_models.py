@@ -21,7 +21,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
 from comity.steps.dbt.narrowing import Withheld, is_computed, narrow, require_supported
-from comity.steps.dbt.plan import Built, Plan, Results, private
+from comity.steps.dbt.plan import BuiltModel, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
@@ -79,7 +79,7 @@ class HeldModels:
                     raise ConfigError(f"{path} was written while dbt read it")
         except ConfigError as exc:
             cause = _drifted(str(exc))
-            self._write(Built(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
+            self._write(BuiltModel(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
             return cause.message
         return ""
 
@@ -159,7 +159,7 @@ class HeldModels:
             raise self._refuse(model, excess, _taken_back(model, permitted))
         withheld = self._withheld[model.id]
         self._write(
-            Built(
+            BuiltModel(
                 model.id,
                 content.digest,
                 content.size,
@@ -223,10 +223,10 @@ class HeldModels:
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
-            self._write(Built(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            self._write(BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
         return model.refusal(f"Comity: {problem.message}")
 
-    def _write(self, built: Built) -> None:
+    def _write(self, built: BuiltModel) -> None:
         """Append a whole line at once."""
         with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
             file.write(msgspec.json.encode(built) + b"\n")

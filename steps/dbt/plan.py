@@ -36,10 +36,10 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Built:
+class BuiltModel:
     """A governed model that was built, or refused because of its permit.
 
-    The fields from `digest` to `bound_by` are those of `storage.port.Measured`.
+    The fields from `digest` to `bound_by` are those of `storage.port.MeasuredVersion`.
 
     Attributes:
         model: dbt's unique id.
@@ -100,9 +100,9 @@ class Results:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._read = 0
-        self._built: dict[str, Built] = {}
+        self._built: dict[str, BuiltModel] = {}
 
-    def so_far(self) -> dict[str, Built]:
+    def so_far(self) -> dict[str, BuiltModel]:
         """The results by dbt's unique ids. The last line of a model counts.
 
         Raises:
@@ -114,7 +114,7 @@ class Results:
                 for line in file:
                     if not line.endswith(b"\n"):
                         break
-                    built = msgspec.json.decode(line, type=Built)
+                    built = msgspec.json.decode(line, type=BuiltModel)
                     self._built[built.model] = built
                     self._read += len(line)
         except FileNotFoundError:

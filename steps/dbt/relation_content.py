@@ -7,7 +7,7 @@ from typing import Final
 
 from comity.steps.engines.contents import measured
 from comity.steps.engines.port import Engine
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import UnhashableError
 
 ROWS_MAX: Final = 1_000_000
@@ -17,7 +17,7 @@ CELL_BYTES: Final = 8
 """The size of a fraction or a time. Other cells count by the length of their text."""
 
 
-def relation_content(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> Measured:
+def relation_content(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a relation. Call it in a transaction."""
     if hashes and loads and _is_small(engine, name):
         from comity.steps.storage.content_digest import content_digest

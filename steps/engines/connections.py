@@ -22,7 +22,7 @@ from comity.steps.engines.table import ASSET_NAME, Name, Table
 from comity.steps.permits.column_names import as_permitted
 from comity.steps.tables.formats import unwritable
 
-Belongs: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
+PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
 """The rows of one partition: by column, its key or its window of time. Without an entry, these are all rows."""
 
 _LEADS: Final = ("spark_session", "get_connection", "get_engine", "get_client", "connect", "connection")
@@ -70,7 +70,7 @@ class Target:
             name = self.engine.found(self.name)
             return self.engine.dataset(name) if name is not None else None
 
-    def has_rows(self, belongs: Belongs) -> bool:
+    def has_rows(self, belongs: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
         with self.engine.shielded(f"{self} cannot be read"), self.engine.transaction(writes=False):
             if not belongs or self.engine.found(self.name) is None:
@@ -87,17 +87,17 @@ class Target:
             }
         return {asset: name for asset, name in found.items() if name is not None and name in names}
 
-    def rows(self, belongs: Belongs, within: str = "") -> str:
+    def rows(self, belongs: PartitionFilter, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
         rows = within or self.sql
         return f"(select * from {rows} comity_rows where {self.where(belongs, rows)})" if belongs else rows
 
-    def outside(self, parts: Iterable[Belongs], rows: str) -> str:
+    def outside(self, parts: Iterable[PartitionFilter], rows: str) -> str:
         """Those of some rows that belong to none of these partitions."""
         inside = " or ".join(f"({self.where(belongs, rows)})" for belongs in parts)
         return f"(select * from {rows} comity_rows where case when {inside} then 0 else 1 end = 1)"
 
-    def where(self, belongs: Belongs, rows: str) -> str:
+    def where(self, belongs: PartitionFilter, rows: str) -> str:
         """The condition that a row is of one partition. A local time counts in the zone of the partitions.
 
         Raises:

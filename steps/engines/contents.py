@@ -15,14 +15,14 @@ from comity.node.client.value_forms import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine, is_only_checked
 from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
 from comity.protocol.writing.encoding import pack
-from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import Result, Rows
 from comity.steps.permits.nested_fields import NESTED, unrestrictable
-from comity.steps.permits.obligations import Obliged, unfit
-from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+from comity.steps.permits.obligations import CountObligation, unfit
+from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class EngineRows(Result):
             raise unfit(change, f"its type is {kind}")
         return super().meets(change, values)
 
-    def too_few(self, obliged: Obliged) -> int:
+    def too_few(self, obliged: CountObligation) -> int:
         rows = with_persons(self.engine, self.source, self.types, obliged)
         return too_few(self.engine, rows, self.types, [obliged])
 
@@ -120,7 +120,7 @@ def measured(
     is_applied: bool,
     hashes: bool = True,
     children: Mapping[str, str] | None = None,
-) -> Measured:
+) -> MeasuredVersion:
     """The digest, the number of rows and the columns of some rows. The digest also covers their child tables.
 
     Args:
@@ -139,10 +139,12 @@ def measured(
     ]
     hashed = pack([engine.dialect, described])
     count = sum(rows for _, rows in groups[""])
-    return Measured(hashlib.sha256(hashed).hexdigest(), len(hashed), media_type, count, tuple(types), "table")
+    return MeasuredVersion(
+        hashlib.sha256(hashed).hexdigest(), len(hashed), media_type, count, tuple(types), "table"
+    )
 
 
-def content_as(target: Target, belongs: Belongs, media_type: str) -> Measured:
+def content_as(target: Target, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
     """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
 
     Raises:
@@ -162,7 +164,7 @@ def content_as(target: Target, belongs: Belongs, media_type: str) -> Measured:
     return measured(engine, rows, is_applied=not is_checked, children=children)
 
 
-def recorded_content(target: Target, belongs: Belongs, media_type: str) -> Measured:
+def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) -> MeasuredVersion:
     """As `content_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
 
     Raises:

@@ -11,17 +11,17 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
-from comity.steps.engines.restricting import Narrowed, narrowed, taken_out
+from comity.steps.engines.restricting import RestrictedQuery, narrowed, taken_out
 from comity.steps.engines.statements import as_rows
 from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, require_known, withholds
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -32,15 +32,15 @@ _WHOLE = PermittedOutput("", "", "execute", [], all_columns=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
+class PublishResult:
     """The content of each partition that was replaced, and what was withheld. Both are empty without a permit."""
 
-    contents: Mapping[str, Measured]
+    contents: Mapping[str, MeasuredVersion]
     restricted: Restricted | None = None
 
 
 def require_publishable(
-    target: Target, permitted: PermittedOutput | None, parts: Mapping[str, Belongs]
+    target: Target, permitted: PermittedOutput | None, parts: Mapping[str, PartitionFilter]
 ) -> None:
     """Check all that is known before there is a query.
 
@@ -60,9 +60,9 @@ def publish(
     target: Target,
     query: Query,
     permitted: PermittedOutput | None,
-    parts: Mapping[str, Belongs],
+    parts: Mapping[str, PartitionFilter],
     subject: str = "",
-) -> Published:
+) -> PublishResult:
     """Replace the rows of some partitions. After an error, the table is as it was.
 
     Args:
@@ -110,7 +110,7 @@ def publish(
             else:
                 engine.replace(name, list(checked.types), staged, where)
             if permitted is None:
-                return Published({})
+                return PublishResult({})
             dataset = engine.dataset(name or engine.found(target.name) or target.name)
             contents = {
                 each: replace(
@@ -122,10 +122,12 @@ def publish(
                 for each, belongs in parts.items()
             }
     target.warn(*clear_statistics(target.sql, checked, permit))
-    return Published(contents, taken_out(part.withheld, removed, permit))
+    return PublishResult(contents, taken_out(part.withheld, removed, permit))
 
 
-def _existing(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> Name | None:
+def _existing(
+    target: Target, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
+) -> Name | None:
     """The whole name of the table, if it exists. Raises as `require_publishable`."""
     engine = target.engine
     require_known(permitted.obligations)
@@ -149,7 +151,7 @@ def _unsupported(engine: Engine, why: str) -> UnwritableError:
     return unwritable(NOT_ENFORCEABLE, said)
 
 
-def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
+def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
     """Check that the table takes the permitted rows as they are. Withheld columns get missing values."""
     engine = target.engine
     old, new = engine.columns(target.sql), engine.columns(f"({part.select()})")
@@ -187,7 +189,7 @@ def _fits(engine: Engine, new: str, old: str) -> bool:
     return new == old or (engine.kind(new) == engine.kind(old) and engine.kind(new) in ("text", "whole"))
 
 
-def _staged(target: Target, name: Name | None, part: Narrowed, *, is_checked: bool) -> str:
+def _staged(target: Target, name: Name | None, part: RestrictedQuery, *, is_checked: bool) -> str:
     """The permitted rows, with the columns of the table that exists. A check needs them in a temporary table."""
     engine, query = target.engine, part.select()
     if name is not None:
@@ -205,7 +207,7 @@ def _staged(target: Target, name: Name | None, part: Narrowed, *, is_checked: bo
 
 
 def _within_partitions(
-    target: Target, staged: str, permitted: PermittedOutput, parts: Mapping[str, Belongs]
+    target: Target, staged: str, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
 ) -> str:
     """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
     engine, named = target.engine, {any_case(name) for each in parts.values() for name in each}

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import content_as
-from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
 
 
 def is_of_rows(media_type: str) -> bool:
@@ -17,7 +17,7 @@ def is_of_rows(media_type: str) -> bool:
     return media_type.startswith(TABLE_CONTENT)
 
 
-def loaded_as(target: Target, belongs: Belongs, media_type: str) -> tuple[Measured, object]:
+def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tuple[MeasuredVersion, object]:
     """As `recorded_content`, with the rows that were hashed."""
     engine = target.engine
     with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):

@@ -29,8 +29,8 @@ from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
     PASSES_MAX,
-    Obliged,
-    Restricted,
+    CountObligation,
+    RestrictedTable,
     all_obliged,
     endless,
     no_numbers,
@@ -45,7 +45,7 @@ _PSEUDONYM_CHARS: Final = 34
 
 
 @dataclass(frozen=True, slots=True)
-class Narrowed:
+class RestrictedQuery:
     """The rows that a permit leaves of a query. Only `select` takes the withheld columns out.
 
     Attributes:
@@ -77,7 +77,7 @@ class Narrowed:
 
 def narrowed(
     engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False, replaces: str = ""
-) -> Narrowed:
+) -> RestrictedQuery:
     """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
 
     Args:
@@ -128,7 +128,7 @@ def narrowed(
         for name, kind in labelled.items()
         if name not in replaced and (permitted.obligations or name in withheld)
     }
-    return Narrowed(engine, rows, names, withheld, before, casts, is_staged)
+    return RestrictedQuery(engine, rows, names, withheld, before, casts, is_staged)
 
 
 def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
@@ -177,7 +177,7 @@ def _if_pseudonym(engine: Engine, name: str) -> str:
     return f"case when length({text}) = {_PSEUDONYM_CHARS} and {engine.is_pseudonym(lower)} then {lower} end"
 
 
-def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:
+def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
     filters = [
         (term.code, name)
@@ -190,7 +190,7 @@ def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -
     ]
     codes = ", ".join(dict.fromkeys(code for code, _ in filters))
     names = ", ".join(dict.fromkeys(name for _, name in filters))
-    return Restricted(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
+    return RestrictedTable(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
 
 
 def _changed(
@@ -199,7 +199,7 @@ def _changed(
     types: Mapping[str, str],
     changes: Sequence[Change],
     values: PermitValues,
-    groups: Sequence[Obliged],
+    groups: Sequence[CountObligation],
 ) -> str:
     """The rows that meet all conditions, with their values replaced. No function sees a row that is left out.
 
@@ -237,7 +237,7 @@ def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
     return engine.computed(rows, name, shows_no_value(partial(persons, column=name)), engine.types["text"])
 
 
-def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: Obliged) -> str:
+def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: CountObligation) -> str:
     """The rows as `too_few` needs them for one obligation."""
     return _changed(engine, rows, types, (), PermitValues(), [obliged])
 
@@ -269,7 +269,12 @@ def _computed(engine: Engine, rows: str, kind: str, change: Change, values: Perm
 
 
 def without_small_groups(
-    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged], *, lasts: bool
+    engine: Engine,
+    rows: str,
+    types: Mapping[str, str],
+    obligations: Sequence[CountObligation],
+    *,
+    lasts: bool,
 ) -> str:
     """The rows that meet obligations about groups and counts, after as many passes as they need.
 
@@ -291,7 +296,7 @@ def without_small_groups(
 
 
 def within_obligations(
-    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> str:
     """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
     require_columns(types, obligations)
@@ -308,7 +313,9 @@ def within_obligations(
     return rows
 
 
-def too_few(engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]) -> int:
+def too_few(
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
+) -> int:
     """The number of rows in small groups, or with low counts."""
     _require_numbers(engine, rows, types, obligations)
     stays = " * ".join(_stays(engine, types, each, person_columns(obligations)) for each in obligations)
@@ -317,7 +324,7 @@ def too_few(engine: Engine, rows: str, types: Mapping[str, str], obligations: Se
 
 
 def _require_numbers(
-    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
     """Refuse counts that are no numbers. Engines differ in the texts and times that they take for a number."""
     for name in (each.column for each in obligations if each.code == MIN_COUNT):
@@ -331,7 +338,9 @@ def _require_numbers(
             raise no_numbers(name)
 
 
-def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged, persons: Mapping[str, str]) -> str:
+def _stays(
+    engine: Engine, types: Mapping[str, str], obliged: CountObligation, persons: Mapping[str, str]
+) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
     if obliged.code == MIN_COUNT:
         column = _column(engine, obliged.column)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
 from comity.steps.engines.port import Engine
 from comity.steps.engines.statistics import clear_statistics
@@ -30,7 +30,7 @@ from comity.steps.permits.obligations import (
     withheld_groups,
     withholds,
 )
-from comity.steps.storage.port import Measured, with_older_rows
+from comity.steps.storage.port import MeasuredVersion, with_older_rows
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 _KEPT: Final = (
@@ -42,7 +42,7 @@ _BY_NAME: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Before:
+class TableBefore:
     """A table before the work. The defaults stand for a table that nobody has looked at.
 
     Attributes:
@@ -56,7 +56,7 @@ class Before:
     has_rows: bool = True
     filled: Collection[str] | None = None
     load: str = ""
-    written: Sequence[Belongs] = ()
+    written: Sequence[PartitionFilter] = ()
     other_rows: int | None = None
     others_fit: bool = False
 
@@ -86,10 +86,10 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
 def look_before(
     target: Target,
     permitted: PermittedOutput,
-    parts: Mapping[str, Belongs],
+    parts: Mapping[str, PartitionFilter],
     others: Iterable[str] = (),
-    also: Iterable[Belongs] = (),
-) -> Before:
+    also: Iterable[PartitionFilter] = (),
+) -> TableBefore:
     """Check the table that exists.
 
     Args:
@@ -103,12 +103,12 @@ def look_before(
     engine, written = target.engine, [*parts.values(), *also]
     with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
-            return Before(has_rows=False, written=written, other_rows=0, others_fit=True)
+            return TableBefore(has_rows=False, written=written, other_rows=0, others_fit=True)
         _, filled = _within(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
         every = (*map(target.rows, parts.values()), *children)
         has_rows = any(map(engine.has_rows, every))
-        before = Before(has_rows, filled, _load(engine, target.sql, "max"), written)
+        before = TableBefore(has_rows, filled, _load(engine, target.sql, "max"), written)
         if not all(written):
             return before
         outside = target.outside(written, target.sql)
@@ -119,11 +119,11 @@ def look_before(
 def look_after(
     target: Target,
     permitted: PermittedOutput,
-    parts: Mapping[str, Belongs],
+    parts: Mapping[str, PartitionFilter],
     subject: str,
-    before: Before,
+    before: TableBefore,
     others: Iterable[str] = (),
-) -> dict[str, Measured]:
+) -> dict[str, MeasuredVersion]:
     """The content of each partition. If no column tells partitions apart, each has only the columns of the table.
 
     Raises:
@@ -138,7 +138,7 @@ def look_after(
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Name the table that the step writes")
         children = children_of(engine, name)
 
-        def content_of(partition: str) -> Measured:
+        def content_of(partition: str) -> MeasuredVersion:
             belongs = parts[partition]
             hashes, nested = (
                 target.table.digest and bool(belongs or not partition),
@@ -157,7 +157,7 @@ def look_after(
             said = f"{target} has changed while Comity checked it: let only one step write it at a time"
             raise unwritable(NOT_ENFORCEABLE, said)
         older = [each for each in columns if before.filled is None or each in before.filled]
-        found: dict[str, Measured] = {}
+        found: dict[str, MeasuredVersion] = {}
         for partition, belongs in parts.items():
             rows, is_own, content = target.rows(belongs), bool(belongs) or not partition, contents[partition]
             # Only the ids of dlt's loads show that all old rows are gone.
@@ -177,7 +177,11 @@ def look_after(
 
 
 def _require_new_rows_seen(
-    target: Target, name: Name, permitted: PermittedOutput, parts: Mapping[str, Belongs], before: Before
+    target: Target,
+    name: Name,
+    permitted: PermittedOutput,
+    parts: Mapping[str, PartitionFilter],
+    before: TableBefore,
 ) -> None:
     """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile."""
     engine, written = target.engine, before.written or list(parts.values())
@@ -236,7 +240,7 @@ def _within(
     target: Target,
     name: Name,
     permitted: PermittedOutput,
-    parts: Mapping[str, Belongs],
+    parts: Mapping[str, PartitionFilter],
     others: Iterable[str],
     *,
     only_filled: bool = False,

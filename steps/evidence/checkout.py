@@ -31,7 +31,7 @@ _COMPUTED: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class CheckoutSource:
     """One source in a checkout."""
 
     entry: str
@@ -52,7 +52,7 @@ class Found:
         return dict(sorted(item for each in self.lists for item in each.items()))
 
 
-def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()) -> list[Found]:
+def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()) -> list[CheckoutSource]:
     """The sources that may make some assets, each once.
 
     Args:
@@ -68,7 +68,7 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
         candidates = [each for each in every if not hinted or hinted & each.files]
     except OSError as exc:
         raise ConfigError(f"the code in {checkout} cannot be read: {exc}") from exc
-    found, faults = dict[bytes, Found](), list[str]()
+    found, faults = dict[bytes, CheckoutSource](), list[str]()
     in_dbt = list(_models(checkout.resolve(), every, faults))
     given = {os.path.relpath(each, checkout.resolve()) for each in hinted}
     for pattern in patterns:
@@ -87,7 +87,7 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
                 candidate.code.source(candidate.roots).lists,
             )
             names = {pattern} if "*" not in pattern else {n for n in candidate.names if _ends(pattern, n)}
-            matching.append(Found(entry, tuple(names), lists, Path(candidate.code.root)))
+            matching.append(CheckoutSource(entry, tuple(names), lists, Path(candidate.code.root)))
         for one in matching:
             first = found.get(digest := one.digest, one)
             found[digest] = replace(first, assets=tuple(sorted({*first.assets, *one.assets})))
@@ -126,7 +126,7 @@ class _Candidate:
 
 def _models(
     checkout: Path, candidates: Sequence[_Candidate], faults: list[str]
-) -> Iterator[tuple[str, Found]]:
+) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
     ops = [each.code.source(each.roots).lists for each in candidates if each.runs_dbt]
     for path, file in code_files(checkout, ()).items() if ops else ():
@@ -139,10 +139,12 @@ def _models(
             for name, entry in project.entries.items():
                 assets, lists = (project.asset(name) or "*",), project.lists(name)
                 place = path.removesuffix(PROJECT) + entry
-                yield from ((name, Found(place, assets, op + lists, file.parent)) for op in ops)
+                yield from ((name, CheckoutSource(place, assets, op + lists, file.parent)) for op in ops)
 
 
-def _models_named(models: Sequence[tuple[str, Found]], pattern: str, hinted: set[str]) -> list[Found]:
+def _models_named(
+    models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted: set[str]
+) -> list[CheckoutSource]:
     """The models with a name, or in the files that are given. A translator may give a model any other name."""
     last = pattern.rpartition("/")[2]
     names = {last, re.sub(r"_v\d+$", "", last)}

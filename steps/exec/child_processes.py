@@ -47,7 +47,7 @@ _SET_CHILD_SUBREAPER: Final = 36
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class CommandExit:
     """The end of a command.
 
     Attributes:
@@ -64,7 +64,7 @@ def run_command(
     variables: Mapping[str, str],
     say: Callable[[str], None],
     output: int | None = None,
-) -> Ended:
+) -> CommandExit:
     """Run a command, and wait at most `LEFT_WAIT_S` for processes that it leaves running.
 
     This process may have replaced a shell with `exec`, and still have the shell's children. They do not belong to the
@@ -83,14 +83,14 @@ def run_command(
         signals.begun(process)
         status = _status_of(process, signals, adopts=adopts)
         if status != 0:
-            return Ended(SIGNALLED - status if status < 0 else status)
+            return CommandExit(SIGNALLED - status if status < 0 else status)
         left = _lasts(is_left, signals, _UNSAID_S)
         if left and not signals.late:
             say(
                 f"processes that the command started are still running: waiting for them, {LEFT_WAIT_S:g} s at most"
             )
             left = _lasts(is_left, signals, LEFT_WAIT_S)
-        return Ended(0, left)
+        return CommandExit(0, left)
 
 
 def _lasts(is_left: Callable[[], bool], signals: _Signals, wait_s: float) -> bool:

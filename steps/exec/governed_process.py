@@ -57,7 +57,7 @@ from comity.steps.storage.files.named_file import NamedFile, require_whole
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot, WrittenFile
+from comity.steps.storage.port import FileError, FileMissingError, MeasuredVersion, Slot, WrittenFile
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.formats import UnwritableError
 
@@ -428,7 +428,7 @@ class _Output:
         except FileError as exc:
             # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
             made.became, made.causes = "discarded", [_cause_of(exc)]
-            nothing = Measured(hashlib.sha256().hexdigest(), 0, self.planned.stated_type, 0, ())
+            nothing = MeasuredVersion(hashlib.sha256().hexdigest(), 0, self.planned.stated_type, 0, ())
             with contextlib.suppress(NodeError):
                 course.begun(permitted).discard(nothing, made.causes[0])
             return

@@ -17,10 +17,10 @@ import msgspec
 
 from comity.protocol.writing.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.port import LAKE_TABLE, Measured
+from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pq
 from comity.steps.tables.open_file import PART_BYTES
-from comity.steps.tables.seen_tables import Seen
+from comity.steps.tables.seen_tables import SeenTable
 
 Where: TypeAlias = Mapping[str, "str | tuple[datetime, datetime]"]
 """The rows of a partition: by column, a value or a window of time without a zone."""
@@ -150,7 +150,7 @@ class Lake(ABC):
             cells = pq.ParquetFile(opened).read(columns=[name])[name]
         return pc.struct_field(cells, [inner]) if inner else cells
 
-    def seen_with_deleted_rows(self) -> Seen:
+    def seen_with_deleted_rows(self) -> SeenTable:
         """The table as its files have it."""
 
         def parts(names: Sequence[str]) -> Iterator[Table]:
@@ -164,7 +164,7 @@ class Lake(ABC):
         for data in self.files:
             with self._open(data.file.name) as opened:
                 rows[data.file.name] = pq.read_metadata(opened).num_rows
-        return Seen(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
+        return SeenTable(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
 
     def _path(self, name: str) -> str:
         return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
@@ -187,8 +187,8 @@ class Lake(ABC):
         """Whether a column has no value."""
         return all(part[name].null_count == len(part) for part in self.parts([name], self.files))
 
-    def seen(self, files: Collection[DataFile]) -> Seen:
-        return Seen(
+    def seen(self, files: Collection[DataFile]) -> SeenTable:
+        return SeenTable(
             self.schema.names,
             lambda: self.rows(files),
             lambda names: self.parts(names, files),
@@ -205,7 +205,7 @@ class Lake(ABC):
         """Whether nobody has changed these rows until another look. Other partitions may have changed."""
         return other is not None and (other.files, other._bound()) == (self.files, self._bound())  # noqa: SLF001
 
-    def content(self, hashes: Hashes | None = None) -> Measured:
+    def content(self, hashes: Hashes | None = None) -> MeasuredVersion:
         """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
         known: Hashes = {} if hashes is None else hashes
 
@@ -222,7 +222,7 @@ class Lake(ABC):
         files = sorted(
             [entry(one.file), list(one.facts), sorted(map(entry, one.deletes))] for one in self.files
         )
-        return Measured(
+        return MeasuredVersion(
             _hashed([self.format, self._bound(), files]),
             sum(known[mark][1] for mark in self._marks()),
             f"{LAKE_TABLE}; format={self.format}",

@@ -37,14 +37,14 @@ from comity.steps.permits.obligations import (
     withheld_groups,
 )
 from comity.steps.permits.restriction import Restricted
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.port import UNBOUND, Measured, with_older_rows
+from comity.steps.storage.port import UNBOUND, MeasuredVersion, with_older_rows
 from comity.steps.tables.arrow import is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, unwritable
-from comity.steps.tables.seen_tables import Seen, seen_in
+from comity.steps.tables.seen_tables import SeenTable, seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
@@ -83,7 +83,7 @@ class LakeOutput:
     def __init__(
         self,
         course: Course,
-        held: Held,
+        held: OutputUnderPermit,
         opened: Callable[[], Lake | None],
         together: Collection[LakeOutput] = (),
     ) -> None:
@@ -171,7 +171,7 @@ class LakeOutput:
             self._require_groups_stay(self._before, value, list(self._mode.merge_on))
         return value
 
-    def stored(self, given: Given, lake: Lake | None = None) -> Measured:
+    def stored(self, given: ValueSummary, lake: Lake | None = None) -> MeasuredVersion:
         """The content after the write, of this snapshot or the newest. Only the new files are hashed and read."""
         if self._held.place is not None and self._held.must_see:
             require_placed(self._held, given, must_see=False)
@@ -201,7 +201,7 @@ class LakeOutput:
         found = replace(found, media_type=found.media_type + met, older_columns=older)
         return with_older_rows(found, kept=has_old)
 
-    def adopted(self, lake: Lake, measurement: Measured) -> Measured:
+    def adopted(self, lake: Lake, measurement: MeasuredVersion) -> MeasuredVersion:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
         previous, permitted = self._recorded(UNBOUND), self._held.permitted
         met = _met_in(previous) if _met_in(previous) and self._was_compacted(lake) else ""
@@ -218,7 +218,7 @@ class LakeOutput:
             self._require_files(lake, lake.files)
         return with_older_rows(replace(measurement, media_type=measurement.media_type + met), kept=True)
 
-    def _require_new_rows(self, lake: Lake, given: Given) -> None:
+    def _require_new_rows(self, lake: Lake, given: ValueSummary) -> None:
         """Check that the look at the table can have seen some of the step's rows."""
         if not given.rows or self._has_taken_rows(lake):
             return
@@ -280,14 +280,16 @@ class LakeOutput:
 
     def _checked(
         self,
-        measurement: Measured,
+        measurement: MeasuredVersion,
         lake: Lake,
         permitted: PermittedOutput | None = None,
-        seen: Seen | None = None,
-    ) -> Measured:
+        seen: SeenTable | None = None,
+    ) -> MeasuredVersion:
         """The content with its permitted columns, after a look at all rows."""
         held = replace(self._held, permitted=permitted or self._held.permitted)
-        given = Given(names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True)
+        given = ValueSummary(
+            names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True
+        )
         return within_permit(measurement, seen or lake.seen(lake.files), held, given)
 
     def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
@@ -311,7 +313,7 @@ class LakeOutput:
                     return content_digest(snapshot.table()) == content_digest(lake.table())
         return False
 
-    def _recorded(self, measurement: Measured) -> ReadAnswer:
+    def _recorded(self, measurement: MeasuredVersion) -> ReadAnswer:
         """The node's comparison of a content with the newest record."""
         permitted, realm = self._held.permitted, self._course.answer.apart
         form = ReadForm(

@@ -10,7 +10,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.deciding.value_obligations import CONDITIONS, Change
 from comity.steps.permits.column_names import (
-    Folded,
+    FoldName,
     allowed_names,
     any_case,
     changes_of_columns,
@@ -25,7 +25,7 @@ from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
-    Obliged,
+    CountObligation,
     changes_in,
     keeps,
     require_met_by_work,
@@ -58,7 +58,7 @@ class Result:
     names: Sequence[str]
     parts: Callable[[Sequence[str]], Iterable[Table]] | None = None
     rows: Rows = "restricted"
-    folded: Folded = exact
+    folded: FoldName = exact
     withheld: Sequence[str] = ()
     what: str = "what was written"
 
@@ -86,7 +86,7 @@ class Result:
             meets(part.column(change.column), change, values) for part in self.parts_of([change.column])
         )
 
-    def too_few(self, obliged: Obliged) -> int:
+    def too_few(self, obliged: CountObligation) -> int:
         """The number of rows in small groups, or with low counts."""
         from comity.steps.permits.masking import with_persons
         from comity.steps.permits.restriction import counted
@@ -210,7 +210,7 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
             raise unwritable("staged_rows_not_permitted", problem, column=testable.column)
 
 
-def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:
+def _require_shown(obligation: Change | CountObligation, *, is_shown: bool) -> None:
     """Refuse a store with older rows, unless it shows the real values that an obligation needs."""
     if not is_shown:
         raise unwritable(

@@ -18,17 +18,17 @@ from typing import TypeAlias
 from comity.node.client import PermittedOutput
 from comity.protocol.deciding.column_classes import stems
 from comity.protocol.deciding.value_obligations import CLASS_KEYS, CONDITIONS, Change, columns_of
-from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, strictest, unfit
+from comity.steps.permits.obligations import CountObligation, all_obliged, changes_in, strictest, unfit
 from comity.steps.tables.formats import unwritable
 
-Folded: TypeAlias = Callable[[str], str]
+FoldName: TypeAlias = Callable[[str], str]
 """Gives the form in which a store compares names."""
 
-exact: Folded = str
-any_case: Folded = str.casefold
+exact: FoldName = str
+any_case: FoldName = str.casefold
 
 
-def as_permitted(names: Sequence[str], known: Sequence[str], folded: Folded) -> list[str]:
+def as_permitted(names: Sequence[str], known: Sequence[str], folded: FoldName) -> list[str]:
     """The names of a table's columns, each spelled as the known name that it stands for, if there is exactly one."""
     unknown, missing = set(names).difference(known), set(known).difference(names)
     unknown_forms, missing_forms = Counter(map(folded, unknown)), Counter(map(folded, missing))
@@ -38,7 +38,7 @@ def as_permitted(names: Sequence[str], known: Sequence[str], folded: Folded) -> 
 
 
 def allowed_names(
-    names: Sequence[str], permitted: PermittedOutput, folded: Folded = exact, withheld: Sequence[str] = ()
+    names: Sequence[str], permitted: PermittedOutput, folded: FoldName = exact, withheld: Sequence[str] = ()
 ) -> dict[str, str]:
     """The columns that a permit allows, each with its name in the record. A record names no column without a name.
 
@@ -50,12 +50,12 @@ def allowed_names(
     return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
 
 
-def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[Obliged]:
+def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
     """The obligations about groups and counts, with a table's own names for their columns.
 
     An obligation is repeated for each column that matches in any letter case. A name that the table lacks stays.
     """
-    obligations: list[Obliged] = []
+    obligations: list[CountObligation] = []
     for obliged in all_obliged(permitted.obligations):
         spellings = [named(names, column) or [column] for column in obliged.grouping]
         persons = named(filter(None, names), obliged.distinct) or [obliged.distinct]
@@ -64,7 +64,7 @@ def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[Obliged
     return strictest(obligations)
 
 
-def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> None:
+def require_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
     """Check that a table has the columns that obligations refer to.
 
     Raises:

@@ -37,7 +37,7 @@ from comity.protocol.deciding.value_obligations import (
     Change,
 )
 from comity.steps.permits.column_names import any_case, changes_for
-from comity.steps.permits.obligations import MIN_GROUP_ROWS, Obliged, person_columns, unfit
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, CountObligation, person_columns, unfit
 from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.pandas_types import decoded
@@ -56,7 +56,7 @@ _BLOCK: Final = 64
 """Bytes of a block of SHA-256."""
 
 
-class Changing:
+class BatchMasker:
     """Changes the batches of one table. `withheld` has the rows that were left out of all batches so far.
 
     Args:
@@ -65,7 +65,7 @@ class Changing:
     """
 
     def __init__(
-        self, permitted: PermittedOutput, names: Sequence[str], groups: Sequence[Obliged] = ()
+        self, permitted: PermittedOutput, names: Sequence[str], groups: Sequence[CountObligation] = ()
     ) -> None:
         self._groups = groups
         grouped = (name for group in groups for name in group.grouping)
@@ -97,7 +97,7 @@ class Changing:
 
 
 @shows_no_value
-def with_persons(table: Table, obligations: Iterable[Obliged]) -> Table:
+def with_persons(table: Table, obligations: Iterable[CountObligation]) -> Table:
     """The table with a further column for each of `person_columns`. Its equal values are one person."""
     for name, person_column in person_columns(obligations).items():
         ids = decoded(table.column(name))

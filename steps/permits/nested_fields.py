@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.permits.column_names import Folded, allowed_names, any_case
+from comity.steps.permits.column_names import FoldName, allowed_names, any_case
 from comity.steps.permits.obligations import replaces_class
 from comity.steps.tables.formats import unwritable
 
@@ -36,7 +36,7 @@ def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
 
 
 def allowed_paths(
-    names: Iterable[str], path: str, permitted: PermittedOutput, folded: Folded
+    names: Iterable[str], path: str, permitted: PermittedOutput, folded: FoldName
 ) -> dict[str, str]:
     """The columns that a permit allows in a table that a loader has flattened, each with its name in the record.
 

@@ -41,7 +41,7 @@ _PERSONS: Final = f"comity_{secrets.token_hex(8)}"
 
 
 @dataclass(frozen=True, slots=True)
-class Restricted:
+class RestrictedTable:
     """The table that may be written, and the columns and rows that were removed from it.
 
     Attributes:
@@ -60,7 +60,7 @@ class Restricted:
 
 
 @dataclass(frozen=True, order=True, slots=True)
-class Obliged:
+class CountObligation:
     """An obligation about groups or counts, `min_group_rows` or `min_count`, with valid parameters.
 
     Attributes:
@@ -78,11 +78,11 @@ class Obliged:
     def grouping(self) -> tuple[str, ...]:
         return (self.column, *self.further)
 
-    def grouped_by(self, columns: Iterable[str]) -> Obliged:
+    def grouped_by(self, columns: Iterable[str]) -> CountObligation:
         first, *further = dict.fromkeys(columns)
         return replace(self, column=first, further=tuple(further))
 
-    def within(self, names: Collection[str]) -> Obliged | None:
+    def within(self, names: Collection[str]) -> CountObligation | None:
         """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
         shown = [name for name in self.grouping if name in names]
         return self.grouped_by(shown) if shown else None
@@ -93,7 +93,7 @@ class Obliged:
         return [*self.grouping, self.distinct] if self.distinct else [*self.grouping]
 
 
-def person_columns(obligations: Iterable[Obliged]) -> dict[str, str]:
+def person_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
     """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
     names = sorted({obliged.distinct for obliged in obligations if obliged.distinct})
     return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
@@ -130,7 +130,7 @@ def keeps(permitted: PermittedOutput, column: str) -> bool:
     return bool(permitted.allowed([column, *listed]))
 
 
-def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
+def withheld_groups(permitted: PermittedOutput) -> list[CountObligation]:
     """The obligations about groups and counts that no result can show, each with the column that is the reason.
 
     The permit withholds that column, or replaces the persons in it.
@@ -140,7 +140,7 @@ def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
     replaced = {
         change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
     }
-    hidden: list[Obliged] = []
+    hidden: list[CountObligation] = []
     for obliged in all_obliged(permitted.obligations):
         for name in obliged.columns:
             is_withheld = not keeps(permitted, name)
@@ -212,7 +212,7 @@ def require_known(obligations: Iterable[TermForm]) -> None:
     changes_in(terms)
 
 
-def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
+def all_obliged(terms: Iterable[TermForm]) -> list[CountObligation]:
     """The obligations of a permit about groups and counts. For the same columns, the largest number counts.
 
     Raises:
@@ -221,13 +221,13 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
     return strictest(_parse_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
 
-def strictest(obligations: Iterable[Obliged]) -> list[Obliged]:
+def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
     """The obligation with the largest number, among those for the same columns."""
     largest = {(obliged.code, obliged.grouping, obliged.distinct): obliged for obliged in sorted(obligations)}
     return sorted(largest.values())
 
 
-def _parse_obliged(term: TermForm) -> Obliged:
+def _parse_obliged(term: TermForm) -> CountObligation:
     least_key = _LEAST.get(term.code)
     if least_key is None:
         raise unwritable(
@@ -247,7 +247,7 @@ def _parse_obliged(term: TermForm) -> Obliged:
         raise unwritable(
             "obligation_invalid", f"{term.code} has an empty name in `columns`: correct the rule"
         )
-    return Obliged(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
+    return CountObligation(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
 
 
 def endless() -> UnwritableError:

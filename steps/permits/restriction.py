@@ -22,20 +22,20 @@ from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits import original_types
 from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
-from comity.steps.permits.masking import Changing
+from comity.steps.permits.masking import BatchMasker
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
     PASSES_MAX,
-    Obliged,
+    CountObligation,
     endless,
     no_numbers,
     person_columns,
     replaces_class,
     withholds,
 )
-from comity.steps.permits.obligations import Restricted as Restricted  # noqa: PLC0414
+from comity.steps.permits.obligations import RestrictedTable as Restricted
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.duckdb_types import marks_in
@@ -56,7 +56,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
     The result is a table of Arrow. A large one comes in batches, if its value can give batches.
 
     Args:
-        keeps_class: for a store of the project, which needs `Restricted.value`. Plain rows count as a table, too.
+        keeps_class: for a store of the project, which needs `RestrictedTable.value`. Plain rows count as a table, too.
 
     Raises:
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
@@ -75,7 +75,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         lazy = is_query(value) or not source.again
         return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = groups_for(first[0].column_names, permitted)
-    changing = Changing(permitted, first[0].column_names, obligations)
+    changing = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obliged in obligations for name in obliged.columns}
     counting = sorted(group_columns | {condition.column for condition in changing.conditions})
     has_ordered_column = any(map(_is_ordered, first[0].schema))
@@ -113,7 +113,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     table = arrow_table(value)
     obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
-    changing = Changing(permitted, [*table.column_names, *dropped], obligations)
+    changing = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
     table = changing(table)
     groups = counted([table], obligations)
     table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
@@ -200,7 +200,7 @@ def _within_columns(
     return table, removed
 
 
-def counted(tables: Iterable[Table], obligations: Sequence[Obliged]) -> Groups:
+def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> Groups:
     """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
     groups = Groups(obligations)
     for table in tables:
@@ -216,7 +216,7 @@ class Groups:
         withheld: a report of the rows that each obligation removes.
     """
 
-    def __init__(self, obligations: Sequence[Obliged]) -> None:
+    def __init__(self, obligations: Sequence[CountObligation]) -> None:
         self.obligations = obligations
         self.withheld: list[WithheldForm] = []
         self._low: dict[str, WithheldForm] = {}
@@ -298,7 +298,7 @@ class Groups:
             {name for obliged in self._obligations_with(MIN_GROUP_ROWS) for name in obliged.grouping}
         )
 
-    def _obligations_with(self, code: str) -> list[Obliged]:
+    def _obligations_with(self, code: str) -> list[CountObligation]:
         return [obliged for obliged in self.obligations if obliged.code == code]
 
 
@@ -313,7 +313,7 @@ def _summed(table: Table) -> Table:
     return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 
-def _too_low(table: Table, obliged: Obliged) -> tuple[Any, list[str]]:
+def _too_low(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
     """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
     numbers = numbers_in(table.column(obliged.column), obliged.column)
     low = ~(numbers >= obliged.least)
@@ -321,7 +321,7 @@ def _too_low(table: Table, obliged: Obliged) -> tuple[Any, list[str]]:
 
 
 def _keep_large_groups(
-    table: Table, obligations: Sequence[Obliged], kept: Any, rows: Any
+    table: Table, obligations: Sequence[CountObligation], kept: Any, rows: Any
 ) -> list[WithheldForm]:
     """Clear the rows of small groups in a mask, and report them.
 

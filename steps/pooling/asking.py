@@ -57,7 +57,7 @@ from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.requester import who_asks
 from comity.steps.pooling import recording
-from comity.steps.pooling.compiler import Compiled, compile_question
+from comity.steps.pooling.compiler import CompiledQuestion, compile_question
 from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
 from comity.steps.storage.port import Slot
 
@@ -84,12 +84,12 @@ STATES: Final = {
     "offline": "is offline",
 }
 
-Told: TypeAlias = Callable[[str, SiteAnswer], None]
+OnSiteAnswer: TypeAlias = Callable[[str, SiteAnswer], None]
 log = logging.getLogger("comity")
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class PoolRequest:
     """A question, and the options of `pool`. `table` is the governed asset for the result, with its store."""
 
     sql: str
@@ -166,7 +166,9 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     if requester is not None:
         raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
     table = table_for(asset, store)
-    wish = Wish(sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table)
+    wish = PoolRequest(
+        sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table
+    )
     outcome = pooled(client_of(node).within(coalition), wish, _log_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
@@ -215,7 +217,7 @@ def in_words(site: str, answer: SiteAnswer) -> str:
     return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
 
 
-def compiled_for(client: NodeClient, sql: str) -> tuple[Compiled, OfferedTable]:
+def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, OfferedTable]:
     """Raises: ConfigError: no site would answer the question as it is written."""
     tables = pool_client.offered_tables(client)
     try:
@@ -230,7 +232,7 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[Compiled, OfferedTable]:
     return compiled, table
 
 
-def pooled(client: NodeClient, wish: Wish, told: Told) -> Outcome:
+def pooled(client: NodeClient, wish: PoolRequest, told: OnSiteAnswer) -> Outcome:
     """Ask, collect and pool. `told` hears of each site when its state changes. Raises as `pool`."""
     asking.require_wait(wish.wait_max_s)
     for _ in range(RIVALS_MAX):
@@ -242,7 +244,7 @@ def pooled(client: NodeClient, wish: Wish, told: Told) -> Outcome:
     return _tried(client, wish, told)
 
 
-def _tried(client: NodeClient, wish: Wish, told: Told) -> Outcome:
+def _tried(client: NodeClient, wish: PoolRequest, told: OnSiteAnswer) -> Outcome:
     try:
         if wish.table is not None and not governed_at(client).name([wish.table[0].name]):
             raise ConfigError(
@@ -281,7 +283,7 @@ def _collected(
     question: QuestionEntry,
     sites: Sequence[str],
     wait_max_s: float,
-    told: Told,
+    told: OnSiteAnswer,
     threads: ThreadPoolExecutor,
 ) -> dict[str, SiteAnswer]:
     began, states = time.monotonic(), dict[str, SiteAnswer]()
@@ -315,8 +317,8 @@ def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> N
 
 def _begun(
     client: PatientClient,
-    wish: Wish,
-    compiled: Compiled,
+    wish: PoolRequest,
+    compiled: CompiledQuestion,
     question: QuestionEntry,
     answered: Mapping[str, SiteAnswer],
 ) -> Course:
@@ -377,7 +379,7 @@ def _verified(course: Course, answer: SiteAnswer) -> FiguresFile:
         raise _unreadable(answer.asset, str(exc)) from exc
 
 
-def _decoded(site: str, file: FiguresFile, compiled: Compiled) -> Answer:
+def _decoded(site: str, file: FiguresFile, compiled: CompiledQuestion) -> Answer:
     try:
         answer = decode_answer_file(file.content)
         require_fitting(compiled.terms, compiled.plan, answer)
@@ -393,8 +395,8 @@ def _unreadable(what: str, reason: str) -> ReadRefused:
 
 def _recorded(
     course: Course,
-    wish: Wish,
-    compiled: Compiled,
+    wish: PoolRequest,
+    compiled: CompiledQuestion,
     question: QuestionEntry,
     states: Mapping[str, SiteAnswer],
     files: dict[str, FiguresFile],

@@ -73,7 +73,7 @@ class Statistic:
 
 
 @dataclass(frozen=True, slots=True)
-class Compiled:
+class CompiledQuestion:
     """A question that sites can answer.
 
     `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups`
@@ -90,7 +90,7 @@ class Compiled:
     offset: int
 
 
-def compile_question(sql: str, tables: Sequence[Terms]) -> Compiled:
+def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
     """Raises: QuestionError: saying what to write instead."""
     select = read_select(sql)
     for terms in tables:
@@ -161,7 +161,7 @@ class _Compiler:
         self._figures: dict[Figure, int] = {}
         self._statistics: dict[Statistic, int] = {}
 
-    def compiled(self) -> Compiled:
+    def compiled(self) -> CompiledQuestion:
         select, items = self._select, list[Node]()
         for item in select.items:
             items.append(self._resolved(item.node))
@@ -188,7 +188,7 @@ class _Compiler:
             for item, node in zip(select.items, items, strict=True)
         )
         named = tuple(zip(headings, outputs, strict=True))
-        return Compiled(
+        return CompiledQuestion(
             self._terms,
             self._plan(where),
             tuple(self._statistics),

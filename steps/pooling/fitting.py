@@ -15,7 +15,7 @@ from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.csv_normalizing import BETWEEN, MINUS, NOTHING, NUMBERS
 from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pc
 
-__all__ = ["Fitted", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]
+__all__ = ["FittedColumns", "as_text", "fit", "read_offered", "site_name", "without_placeholders"]
 
 FLOAT_MAX: Final = 1e140
 """The sum of the squares of larger numbers may be infinite."""
@@ -28,7 +28,7 @@ _YEAR_LAST: Final = r"^(\d\d?)[./-](\d\d?)[./-](\d{4})$"
 
 
 @dataclass(frozen=True, slots=True)
-class Fitted:
+class FittedColumns:
     """The columns that fit, their names at the site, and a sentence for each other column. Sentences quote values."""
 
     table: Table
@@ -42,7 +42,7 @@ class _MisfitError(Exception):
 
 def fit(
     table: Table, terms: Terms, columns: Mapping[str, str], values: Mapping[str, Mapping[str, str]]
-) -> Fitted:
+) -> FittedColumns:
     """Fit each column of the terms. The person's column becomes text.
 
     Args:
@@ -74,7 +74,7 @@ def fit(
             misfits[name] = (
                 f"The column {source!r} has the type {cells.type}: convert it to {wanted}{leave_out}."
             )
-    return Fitted(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits)
+    return FittedColumns(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits)
 
 
 def site_name(table: Table, name: str, columns: Mapping[str, str]) -> str | None:

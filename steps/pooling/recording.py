@@ -17,7 +17,7 @@ from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepRefused
 from comity.steps.storage.disk.sealed_files import sealing
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 
 COUNTS: Final = "counts"
 """The column that figures have even if the question names none."""
@@ -67,5 +67,7 @@ def record(
         sealed = io.BytesIO()
         sealing(file.content, digest, heading, key, file.salt)(sealed)
         file, seal = FiguresFile(sealed.getvalue()), heading.seal
-    measured = Measured(digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True)
+    measured = MeasuredVersion(
+        digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True
+    )
     return course.client.actuate(begun.actuation(measured, 0)).actuation, file

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from comity.steps.pooling.compiler import Compiled
+from comity.steps.pooling.compiler import CompiledQuestion
 from comity.steps.pooling.sql_tree import Node
 from comity.steps.tables.duckdb_types import literal
 
@@ -64,7 +64,7 @@ def value_sql(node: Node) -> str:
 class Ranges:
     """Writes the expressions that use the bounds of counts and quantiles."""
 
-    compiled: Compiled
+    compiled: CompiledQuestion
 
     def has_bounds(self, node: Node) -> bool:
         """Whether the node is a count or a quantile, perhaps rounded, or scaled by a positive constant."""

@@ -43,7 +43,7 @@ from comity.protocol.pooling.merging import (
 )
 from comity.protocol.pooling.terms import Column
 from comity.protocol.writing.spelling import column_spelled
-from comity.steps.pooling.compiler import Compiled, Statistic
+from comity.steps.pooling.compiler import CompiledQuestion, Statistic
 from comity.steps.pooling.key_sql import described
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
 from comity.steps.pooling.sql_tree import Node
@@ -83,7 +83,11 @@ class _Value(NamedTuple):
 
 
 def result_table(
-    compiled: Compiled, answers: Mapping[str, Answer], missing: Sequence[str] = (), *, by_site: bool = False
+    compiled: CompiledQuestion,
+    answers: Mapping[str, Answer],
+    missing: Sequence[str] = (),
+    *,
+    by_site: bool = False,
 ) -> ResultTable:
     """The result of a question. With `by_site`, a row for each site follows each pooled row.
 
@@ -118,17 +122,17 @@ def result_table(
     )
 
 
-def require_runs(compiled: Compiled) -> None:
+def require_runs(compiled: CompiledQuestion) -> None:
     """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
     unset = [part for _ in compiled.statistics for part in (None, None, True, True, "")]
     _computed(compiled, [[0, 0, ALL_SITES, 0, True, *[None] * len(compiled.plan.groups), *unset]])
 
 
-def _measure(compiled: Compiled, statistic: Statistic) -> Column:
+def _measure(compiled: CompiledQuestion, statistic: Statistic) -> Column:
     return described(compiled.terms, compiled.plan.figures[statistic.figure].column)
 
 
-def _value(compiled: Compiled, statistic: Statistic, cell: PooledCell) -> _Value:
+def _value(compiled: CompiledQuestion, statistic: Statistic, cell: PooledCell) -> _Value:
     if isinstance(cell, PooledCount):
         return _Value(cell.low, cell.high, cell.exact)
     if isinstance(cell, PooledBins):
@@ -144,7 +148,7 @@ def _value(compiled: Compiled, statistic: Statistic, cell: PooledCell) -> _Value
     return _Value(repr(math.sqrt(number) if statistic.function.startswith("stddev") else number), None, True)
 
 
-def _inputs(compiled: Compiled, sources: Sequence[Pooled]) -> Iterator[list[object]]:
+def _inputs(compiled: CompiledQuestion, sources: Sequence[Pooled]) -> Iterator[list[object]]:
     """The rows of the table `figures`, with the columns of `_input_types`."""
     for number, source in enumerate(sources):
         for place, row in enumerate(source.rows):
@@ -159,7 +163,7 @@ def _inputs(compiled: Compiled, sources: Sequence[Pooled]) -> Iterator[list[obje
             yield [number, place, site, min(len(cell.sites) for cell in cells), is_exact, *row.group, *parts]
 
 
-def _input_types(compiled: Compiled) -> dict[str, str]:
+def _input_types(compiled: CompiledQuestion) -> dict[str, str]:
     types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "exact": "BOOLEAN"}
     for place, key in enumerate(bare_keys(compiled.terms, compiled.plan)):
         types[f"group_{place}"] = (key or Column("bins", compiled.plan.groups[place].type)).sql_type
@@ -175,7 +179,7 @@ def _input_types(compiled: Compiled) -> dict[str, str]:
     return types
 
 
-def _computed(compiled: Compiled, inputs: Sequence[Sequence[object]]) -> Any:
+def _computed(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -> Any:
     ranges, items = Ranges(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
     for place, (_, node) in enumerate(compiled.outputs):
         value = value_sql(node)
@@ -200,7 +204,7 @@ def _computed(compiled: Compiled, inputs: Sequence[Sequence[object]]) -> Any:
         return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
 
 
-def _names(compiled: Compiled, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
+def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str], tuple[str, ...]]:
     """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
@@ -217,7 +221,7 @@ def _names(compiled: Compiled, *, by_site: bool) -> tuple[dict[str, str], tuple[
 
 
 def _cells_of(
-    compiled: Compiled, node: Node, cells: Sequence[PooledCell]
+    compiled: CompiledQuestion, node: Node, cells: Sequence[PooledCell]
 ) -> list[tuple[Statistic, PooledCell]]:
     statistics = (compiled.statistics[int(place)] for place in node.texts("statistic"))
     return [(statistic, cells[statistic.figure]) for statistic in statistics]
@@ -250,7 +254,7 @@ def _plain(value: object) -> str:
 
 
 def _notes(
-    compiled: Compiled, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]
+    compiled: CompiledQuestion, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]
 ) -> Iterator[str]:
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
         yield "A median or quantile is the range of the bins that hold it."

@@ -57,7 +57,7 @@ from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.storage.disk.asset_folder import actuation_beside
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import whole
 
@@ -259,7 +259,7 @@ class SiteRunner(Runner):
         for old in list(self._loaded)[:-TABLES_KEPT]:
             del self._loaded[old]
         if begun is not None:
-            measured = Measured(loaded.digest, PADDED_SIZE, EXTRACT_TYPE, 0)
+            measured = MeasuredVersion(loaded.digest, PADDED_SIZE, EXTRACT_TYPE, 0)
             begun.discard(measured, TermForm("extract_served"), passed=True)
         return loaded.table
 

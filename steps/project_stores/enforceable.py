@@ -28,7 +28,7 @@ NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class ValueSummary:
     """A description of the value that an IO manager of the project got.
 
     Attributes:
@@ -57,7 +57,7 @@ class Given:
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class OutputUnderPermit:
     """An output under its permit.
 
     Attributes:

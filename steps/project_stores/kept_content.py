@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from comity.protocol.writing.encoding import pack
 from comity.steps.engines.table import Table
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.port import UNBOUND, Found, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.formats import FORMATS, is_batch_frame, is_spark, is_table, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 
@@ -55,17 +55,19 @@ class KeptInput:
     """
 
     name: str
-    content: Callable[[str], tuple[Measured, object]]
+    content: Callable[[str], tuple[MeasuredVersion, object]]
     partners: bool = False
 
-    def find(self, partition: str) -> Found[object]:
+    def find(self, partition: str) -> StoredVersion[object]:
         measured, value = self.content(partition)
-        return Found(
+        return StoredVersion(
             value, measured.digest, measured.size, "in the project's own store", b"", measured.media_type
         )
 
 
-def loaded_content(value: object, hashes: Callable[[], object] = lambda: True) -> tuple[Measured, object]:
+def loaded_content(
+    value: object, hashes: Callable[[], object] = lambda: True
+) -> tuple[MeasuredVersion, object]:
     """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
 
     A query is executed here, once: the step gets the rows that were hashed. A frame of Spark is hashed in Spark, if
@@ -134,7 +136,7 @@ def _is_place(text: str) -> bool:
     return is_path or _URL.fullmatch(text) is not None
 
 
-def shaped(measurement: Measured, value: object, restricted: Restricted | None) -> Measured:
+def shaped(measurement: MeasuredVersion, value: object, restricted: Restricted | None) -> MeasuredVersion:
     """The content with the rows and columns of a table. The levels of a named index count as columns.
 
     If a value is no table and only leads to its data, this is `UNBOUND`.
@@ -159,7 +161,7 @@ def shaped(measurement: Measured, value: object, restricted: Restricted | None) 
     return replace(measurement, rows=len(table), columns=[*levels, *names])
 
 
-def file_content(path: AnyPath) -> Measured:
+def file_content(path: AnyPath) -> MeasuredVersion:
     """The content of a file, or of a folder with all files below it.
 
     Raises:
@@ -175,8 +177,10 @@ def file_content(path: AnyPath) -> Measured:
     size = sum(size for _, size in found.values())
     place = file_dataset(path)
     if list(found) == [""]:
-        return Measured(found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place)
-    return Measured(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER, dataset=place)
+        return MeasuredVersion(
+            found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
+        )
+    return MeasuredVersion(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER, dataset=place)
 
 
 def data_at(place: DataPlace, partition: str) -> object:
@@ -190,7 +194,7 @@ def data_at(place: DataPlace, partition: str) -> object:
     return Path(str(value).replace("{partition}", partition))
 
 
-def declared_content(place: DataPlace, partition: str) -> tuple[Measured, object]:
+def declared_content(place: DataPlace, partition: str) -> tuple[MeasuredVersion, object]:
     """The content of one partition in its declared place, and `UNREAD`.
 
     Raises:

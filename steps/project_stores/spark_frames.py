@@ -14,7 +14,7 @@ from comity.node.client.value_forms import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type
 from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, REPLACEMENTS, Change, columns_of
 from comity.steps.engines.adapters.spark import Spark, free
-from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured
 from comity.steps.engines.port import Function
 from comity.steps.engines.restricting import narrowed, taken_out
@@ -22,7 +22,7 @@ from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, named
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
-from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
 if TYPE_CHECKING:
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Permitted:
+class PermittedFrame:
     """The permitted part of a frame.
 
     Attributes:
         rows: the number of its rows; None unless they are materialized.
-        distinct: as in `Given`.
+        distinct: as in `ValueSummary`.
     """
 
     frame: Any
@@ -94,7 +94,7 @@ def as_query(frame: Any, target: Target) -> Generator[Query]:
         yield Query(f"select * from {rows}")
 
 
-def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
+def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
     """Apply a permit to a frame. Obligations are applied now, because Spark loses the old rows if a write fails.
 
     Raises:
@@ -106,7 +106,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
     with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
         part = narrowed(engine, rows, permitted)
         if not permitted.obligations:
-            return Permitted(frame.drop(*part.withheld), taken_out(part.withheld, 0, permitted))
+            return PermittedFrame(frame.drop(*part.withheld), taken_out(part.withheld, 0, permitted))
         # The checkpoint has neither the withheld values nor the function with the key.
         kept = engine.checkpoint(part.select(), eager=True)
         try:
@@ -120,7 +120,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
             free(kept)
             raise
     restricted = taken_out(part.withheld, 0 if part.before is None else part.before - count, permitted)
-    return Permitted(kept, restricted, count, dict(zip(names, distinct, strict=True)))
+    return PermittedFrame(kept, restricted, count, dict(zip(names, distinct, strict=True)))
 
 
 @contextlib.contextmanager
@@ -170,14 +170,14 @@ def release(frame: Any, loaded: Any) -> None:
             free(frame)
 
 
-def frame_content(frame: Any) -> Measured:
+def frame_content(frame: Any) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a frame. Raises: EngineFailedError: Spark fails."""
     # Nobody knows yet which values it has.
     with in_spark(frame, hides=True) as (engine, rows):
         return measured(engine, rows, is_applied=False)
 
 
-def as_applied(measurement: Measured) -> Measured:
+def as_applied(measurement: MeasuredVersion) -> MeasuredVersion:
     """The content of a stored frame that Comity has brought within its permit."""
     is_own = measurement.media_type == engine_type(Spark.dialect, is_applied=False)
     return (
@@ -187,13 +187,15 @@ def as_applied(measurement: Measured) -> Measured:
     )
 
 
-def columns_alone(frame: Any, permitted: PermittedOutput) -> Measured:
+def columns_alone(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
     """The content of a stored frame whose rows nobody reads back."""
     columns = tuple(allowed_names(frame.columns, permitted, any_case).values())
     return replace(UNBOUND, media_type=engine_type(Spark.dialect, is_applied=True), columns=columns)
 
 
-def frame_subjects(frame: Any, column: str, parts: Mapping[str, Belongs]) -> tuple[Any, dict[str, Subjects]]:
+def frame_subjects(
+    frame: Any, column: str, parts: Mapping[str, PartitionFilter]
+) -> tuple[Any, dict[str, Subjects]]:
     """A frame whose rows no longer change, and their subjects in each partition. Raises as `permitted_part`."""
     with in_spark(frame, hides=True) as (engine, rows):
         kept = engine.checkpoint(f"select * from {rows}", eager=True)

@@ -27,23 +27,23 @@ from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
-    Obliged,
+    CountObligation,
     limits,
     require_alike,
     withholds,
 )
 from comity.steps.permits.original_types import arranged
 from comity.steps.permits.restriction import nested_columns, restricted
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
 from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns
-from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.seen_tables import Seen, columns_in, seen_in
+from comity.steps.tables.seen_tables import SeenTable, columns_in, seen_in
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""
@@ -52,16 +52,16 @@ _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 def narrowed(
     value: Any,
     permitted: Sequence[PermittedOutput],
-    held: Held,
+    held: OutputUnderPermit,
     table_kept: Callable[[Sequence[str]], KeptTable | None],
     *,
     had_data: bool,
-) -> tuple[Any, Given]:
+) -> tuple[Any, ValueSummary]:
     """The part of a value that may be stored, and its description. A value that may be stored whole stays the same.
 
     Args:
         table_kept: gives the table that the store has, if new rows must fit it. It gets the withheld columns.
-        had_data: as in `Given`.
+        had_data: as in `ValueSummary`.
 
     Raises:
         UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
@@ -75,7 +75,7 @@ def narrowed(
     if names is None and held.must_see and not held.needs_place(kind):
         raise unwritable(NOT_ENFORCEABLE, held.unseen(f"{with_article(kind.__name__)} is not a table"))
     is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
-    given = Given(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
+    given = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restricted(value, first, keeps_class=True)
     if part.value is not value or part.table is not None:
         # The step lasts as long as its run, and the table does not have to.
@@ -97,16 +97,16 @@ def _narrowed_frame(
     table_kept: Callable[[Sequence[str]], KeptTable | None],
     *,
     had_data: bool,
-) -> tuple[Any, Given]:
+) -> tuple[Any, ValueSummary]:
     """As `narrowed`, for a data frame of Spark. Its rows are counted only if the permit has obligations."""
-    given = Given(None, frame.columns, had_data=had_data)
+    given = ValueSummary(None, frame.columns, had_data=had_data)
     if not limits(first):
         return frame, given
     part = permitted_part(frame, first)
     withheld = part.restricted.columns_withheld
     if withheld or withholds(first):
         require_alike(permitted)
-        given = Given(
+        given = ValueSummary(
             part.restricted, frame.columns, part.rows or 0, had_data, part.distinct, part.rows is not None
         )
     if (kept := table_kept(withheld)) is None:
@@ -165,7 +165,9 @@ def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     return {name: len(_texts(table, name)) for column in asked for name in named(table.column_names, column)}
 
 
-def placed_content(place: DataPlace, held: Held, given: Given, *, must_see: bool) -> Measured:
+def placed_content(
+    place: DataPlace, held: OutputUnderPermit, given: ValueSummary, *, must_see: bool
+) -> MeasuredVersion:
     """The content of a partition in its declared place.
 
     Raises:
@@ -193,7 +195,7 @@ def placed_content(place: DataPlace, held: Held, given: Given, *, must_see: bool
     return found if seen is None else within_permit(found, seen, held, replace(given, had_data=True))
 
 
-def require_placed(held: Held, given: Given, *, must_see: bool) -> None:
+def require_placed(held: OutputUnderPermit, given: ValueSummary, *, must_see: bool) -> None:
     """Check the declared place of an output whose function also returns a value.
 
     Raises:
@@ -209,7 +211,9 @@ def require_placed(held: Held, given: Given, *, must_see: bool) -> None:
         return
 
 
-def within_permit(measurement: Measured, seen: Seen, held: Held, given: Given) -> Measured:
+def within_permit(
+    measurement: MeasuredVersion, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary
+) -> MeasuredVersion:
     """The content with the rows and the permitted columns of a table.
 
     Raises:
@@ -224,7 +228,13 @@ def within_permit(measurement: Measured, seen: Seen, held: Held, given: Given) -
         return _within_permit(measurement, seen, stored, held, given)
 
 
-def _within_permit(measurement: Measured, seen: Seen, stored: _Stored, held: Held, given: Given) -> Measured:
+def _within_permit(
+    measurement: MeasuredVersion,
+    seen: SeenTable,
+    stored: _Stored,
+    held: OutputUnderPermit,
+    given: ValueSummary,
+) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
     asked = list(held.permitted.obligations) if given.had_data else []
     try:
@@ -255,7 +265,7 @@ class _Stored(Result):
         has_own_column: the store has added a column that the definition does not declare.
     """
 
-    def __init__(self, seen: Seen, held: Held, given: Given) -> None:
+    def __init__(self, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary) -> None:
         withheld = given.restricted.columns_withheld if given.restricted is not None else ()
         super().__init__(seen.names, seen.parts, "older", any_case, withheld, "its store still")
         self._seen, self._held, self._given = seen, held, given
@@ -314,7 +324,9 @@ class _Stored(Result):
 class _StoredFrame(_Stored):
     """A stored table that Spark reads. Only numbers reach this process."""
 
-    def __init__(self, seen: Seen, held: Held, given: Given, rows: FrameRows) -> None:
+    def __init__(
+        self, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary, rows: FrameRows
+    ) -> None:
         super().__init__(seen, held, given)
         self._rows = rows
 
@@ -326,7 +338,7 @@ class _StoredFrame(_Stored):
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
         return self._rows.nested_among(names)
 
-    def too_few(self, obliged: Obliged) -> int:
+    def too_few(self, obliged: CountObligation) -> int:
         return self._rows.too_few(obliged)
 
     def has_more(self) -> bool:

@@ -15,19 +15,19 @@ from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
-from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.publishing import Published, publish, require_publishable
+from comity.steps.engines.publishing import PublishResult, publish, require_publishable
 from comity.steps.engines.reading import loaded_as, some_rows
 from comity.steps.engines.statements import tables_read
-from comity.steps.engines.step_written_tables import Before, look_after, look_before, require_checkable
+from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.project_stores.spark_frames import as_query
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.place import Place
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import UNBOUND, Found, Measured
+from comity.steps.storage.port import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
@@ -40,13 +40,13 @@ class InEngine(Place):
         self._known = {each.name: each.table for each in (*inputs, asset) if each.table is not None}
         self._table = table
         self._query: Any = None
-        self._before = Before()
+        self._before = TableBefore()
         column = table.partition_column
-        self._belongs: Belongs = {column: asset.partition} if column and asset.partition else {}
+        self._belongs: PartitionFilter = {column: asset.partition} if column and asset.partition else {}
         self._parts = {asset.partition: self._belongs}
 
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
-        def content(partition: str) -> tuple[Measured, object]:
+        def content(partition: str) -> tuple[MeasuredVersion, object]:
             is_verified = self.is_partners or course.verifies(self.name)
             media_type = course.recorded_as(self.name, partition) if is_verified else ""
             if not (loads or media_type):
@@ -61,10 +61,10 @@ class InEngine(Place):
 
         return KeptInput(self.name, content, partners=self.is_partners)
 
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, found: StoredVersion[Any]) -> object:
         return arrow_table(found.content)
 
-    def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
+    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         with opened(self._table, self.asset.name) as target:
             if not isinstance(target.engine, Spark):
                 return super().frame(read_version)
@@ -106,7 +106,7 @@ class InEngine(Place):
             self.publish(course, None)
         return None
 
-    def publish(self, course: Course, permitted: PermittedOutput | None) -> Published:
+    def publish(self, course: Course, permitted: PermittedOutput | None) -> PublishResult:
         with opened(self._table, self.asset.name) as target, ExitStack() as stack:
             query = self._query
             if isinstance(query, Query):
@@ -115,7 +115,7 @@ class InEngine(Place):
                 query = stack.enter_context(as_query(query, target))
             return publish(target, query, permitted, self._parts, self.asset.subject)
 
-    def look(self, course: Course, permitted: PermittedOutput) -> dict[str, Measured]:
+    def look(self, course: Course, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
         with opened(self._table, self.asset.name) as target:
             return look_after(
                 target, permitted, self._parts, self.asset.subject, self._before, _names(course)
@@ -149,10 +149,10 @@ class _TableOutput(EngineOutput):
     def describe(self, value: object) -> object:
         return self._place.some_rows() if value is None else value
 
-    def publish(self) -> Published:
+    def publish(self) -> PublishResult:
         return self._place.publish(self.course, self.permitted[0])
 
-    def look(self) -> dict[str, Measured]:
+    def look(self) -> dict[str, MeasuredVersion]:
         return self._place.look(self.course, self.permitted[0])
 
 

@@ -9,10 +9,10 @@ from comity.steps.course.course import Course
 from comity.steps.lakes import has_library, lake_in
 from comity.steps.lakes.port import Lake
 from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import loaded_content
 from comity.steps.python_api.assets import Asset
-from comity.steps.storage.port import LAKE_TABLE, Measured
+from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 _NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
@@ -31,7 +31,9 @@ def snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> Lake |
         return lake_in(loaded, where, as_loaded=as_loaded)
 
 
-def lake_content(lake: Lake, recorded: str, again: Callable[[], Lake | None]) -> tuple[Measured, object]:
+def lake_content(
+    lake: Lake, recorded: str, again: Callable[[], Lake | None]
+) -> tuple[MeasuredVersion, object]:
     """The content of an input, hashed as its record says. Its rows may come from a function, after the verification."""
     with readable():
         if recorded and not recorded.startswith(LAKE_TABLE):
@@ -63,7 +65,9 @@ def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> La
     else:
         if (lake := snapshot(asset, loaded)) is None:
             return None
-    held = Held(course.answer, course.permitted(asset.name, asset.partition), asset.columns or (), None)
+    held = OutputUnderPermit(
+        course.answer, course.permitted(asset.name, asset.partition), asset.columns or (), None
+    )
     output, columns = LakeOutput(course, held, lambda: lake), tuple(filter(None, [asset.partition_column]))
     is_whole = asset.write_mode == "overwrite_schema"
     output.require_room(

@@ -16,7 +16,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import Found, WrittenFile
+from comity.steps.storage.port import StoredVersion, WrittenFile
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 from comity.steps.storage.store import Store
 from comity.steps.tables.arrow import gives_table
@@ -45,10 +45,10 @@ class Place(ABC):
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, found: StoredVersion[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
 
-    def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
+    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         """The table as a data frame of Spark. `read_version` verifies it.
 
         Raises: ConfigError: Spark does not have it.

@@ -22,7 +22,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.lakes.writing import LakeOutput
 from comity.steps.node_access.node_place import NodePlace
 from comity.steps.project_stores import spark_frames
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.spark_frames import as_applied
 from comity.steps.project_stores.stored_table import placed_content, within_permit
@@ -31,10 +31,10 @@ from comity.steps.python_api.in_engine import InEngine
 from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
 from comity.steps.python_api.place import Place, require_table
 from comity.steps.python_api.saved_tables import SavedTable, own_copy
-from comity.steps.storage.declared_columns import Declared
+from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import FileMissingError, Found, Measured
+from comity.steps.storage.port import FileMissingError, MeasuredVersion, StoredVersion
 from comity.steps.storage.store import Store
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of
@@ -61,7 +61,7 @@ class InStore(Place):
         del course, loads
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, found: StoredVersion[Any]) -> object:
         return self._store.parsed(found, partners=self.is_partners)
 
     def require_room(self, course: Course) -> None:
@@ -72,7 +72,7 @@ class InStore(Place):
             taken = table if self._store.is_written(table) else in_kind(own_copy(table), kind_of(table))
             self._ungoverned = self._store.prepare_ungoverned(taken)
             return
-        declared = Declared(subject=self.asset.subject)
+        declared = DeclaredColumns(subject=self.asset.subject)
         self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
         self._output.hand_over()
 
@@ -109,10 +109,10 @@ class Unstaged(Place):
         self._table: object = None
 
     @abstractmethod
-    def _save(self, given: Given) -> None: ...
+    def _save(self, given: ValueSummary) -> None: ...
 
     @abstractmethod
-    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
+    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
     def write(self, course: Course, table: object) -> None:
@@ -126,7 +126,7 @@ class Unstaged(Place):
     def commit(self, course: Course) -> NewVersion | None:
         del course
         output = self._output
-        self._save((output and output.given) or Given())
+        self._save((output and output.given) or ValueSummary())
         if output is None:
             return None
         output.check()
@@ -157,10 +157,10 @@ class WithCaller(Unstaged):
         if self._lake is not None and not is_batch_frame(table):
             self._lake.require_none_flagged(table)
 
-    def frame(self, read_version: Callable[[], Found[Any]]) -> Any:
+    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         return loaded if is_batch_frame(loaded := read_version().content) else super().frame(read_version)
 
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, found: StoredVersion[Any]) -> object:
         if is_batch_frame(found.content):
             raise ConfigError("its rows stay in Spark: ask for them with read(name, pyspark.sql.DataFrame)")
         return arrow_table(found.content() if callable(found.content) else found.content)
@@ -171,7 +171,7 @@ class WithCaller(Unstaged):
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
         del loads
 
-        def content(partition: str) -> tuple[Measured, object]:
+        def content(partition: str) -> tuple[MeasuredVersion, object]:
             loaded = self._load()
             if (lake := snapshot(self.asset, loaded, as_loaded=True)) is None:
                 return self._content_of(loaded)
@@ -184,14 +184,14 @@ class WithCaller(Unstaged):
         self._lake = begun_output(course, self.asset, self._load)
         self._begun_under = course.answer.intent
 
-    def _content_of(self, loaded: object) -> tuple[Measured, object]:
+    def _content_of(self, loaded: object) -> tuple[MeasuredVersion, object]:
         if is_batch_frame(loaded):
             return loaded_content(loaded)
         table = require_table(loaded, "what `load` returns")
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
-    def _save(self, given: Given) -> None:
+    def _save(self, given: ValueSummary) -> None:
         table, is_frame = self._table, is_batch_frame(self._table)
         if self._lake is not None and not is_frame:
             table = self._lake.fitted(table, given.restricted)
@@ -199,7 +199,7 @@ class WithCaller(Unstaged):
             if self.asset.save is not None:
                 self.asset.save(table)
 
-    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
+    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
         loaded = self._load()
         if is_batch_frame(self._table):
             if given.is_counted:
@@ -234,25 +234,25 @@ class WithLocalNode(Unstaged):
         named = self._folder.path(asset.slot.path, "", "pickle").with_suffix("")
         self.file = named.joinpath(*filter(_is_name, asset.partition.replace("|", "/").split("/")))
 
-    def parsed(self, found: Found[Any]) -> object:
+    def parsed(self, found: StoredVersion[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
         return arrow_table(pickle.loads(found.content))  # noqa: S301
 
-    def _content(self) -> tuple[Measured, object]:
+    def _content(self) -> tuple[MeasuredVersion, object]:
         found = read_file(self.file)
         if found is None:
             raise FileMissingError(f"there is no file of {self.asset.slot.words()} yet, at {self.file}")
-        return Measured(found.digest, found.size, PICKLE), found.data
+        return MeasuredVersion(found.digest, found.size, PICKLE), found.data
 
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
         del course, loads
         return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
-    def _save(self, given: Given) -> None:
+    def _save(self, given: ValueSummary) -> None:
         del given
         self._folder.write(self.file, pickle.dumps(self._table))
 
-    def _stored(self, course: Course, held: Held, given: Given) -> Measured:
+    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
         del course, held
         return replace(self._content()[0], rows=given.rows, columns=given.names or ())
 

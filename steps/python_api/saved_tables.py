@@ -11,10 +11,10 @@ from comity.steps.course.saved_output import SavedOutput
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import restricted
 from comity.steps.project_stores import spark_frames
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import distinct_values, narrowed
 from comity.steps.python_api.assets import Asset
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import Table, arrow_table
 from comity.steps.tables.batches import whole
 from comity.steps.tables.data_frames import in_kind, kind_of
@@ -26,14 +26,18 @@ class SavedTable(SavedOutput):
     """The permitted part of a table waits in memory, and that of a frame in Spark. `look` is as `content`."""
 
     def __init__(
-        self, course: Course, asset: Asset, table: object, look: Callable[[Course, Held, Given], Measured]
+        self,
+        course: Course,
+        asset: Asset,
+        table: object,
+        look: Callable[[Course, OutputUnderPermit, ValueSummary], MeasuredVersion],
     ) -> None:
         super().__init__(course, [asset.slot], table)
         self._asset, self._look = asset, look
 
     def apply(self) -> None:
         asset, (permitted,) = self._asset, self.permitted
-        self.held = Held(self.course.answer, permitted, asset.columns or (), asset.load)
+        self.held = OutputUnderPermit(self.course.answer, permitted, asset.columns or (), asset.load)
         if is_batch_frame(self.value):
             self.value, self.given = narrowed(
                 self.value, [permitted], self.held, lambda _: None, had_data=True
@@ -51,7 +55,7 @@ class SavedTable(SavedOutput):
                 asset.partition: subjects_in(asset.subject, table.column_names, lambda _: [table])
             }
         self.value, distinct = in_kind(table, kind_of(self.value)), distinct_values(table, permitted)
-        self.given = Given(
+        self.given = ValueSummary(
             replace(kept, table=None),
             table.column_names,
             len(table),
@@ -60,8 +64,8 @@ class SavedTable(SavedOutput):
             is_counted=True,
         )
 
-    def content(self, held: Held) -> Measured:
-        return self._look(self.course, held, self.given or Given())
+    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
+        return self._look(self.course, held, self.given or ValueSummary())
 
     def may_add(self) -> bool:
         return self.given is None or not self.given.is_counted

@@ -47,8 +47,8 @@ from comity.steps.python_api.places import WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import FileError, FileMissingError, Found
-from comity.steps.tables.data_frames import PANDAS, Wanted, kept_in_memory
+from comity.steps.storage.port import FileError, FileMissingError, StoredVersion
+from comity.steps.tables.data_frames import PANDAS, WantedTableType, kept_in_memory
 from comity.steps.tables.formats import is_spark_frame
 from comity.steps.tables.seen_tables import columns_in
 
@@ -232,8 +232,10 @@ class Step:
         """
         if isinstance(kind, type) and is_spark_frame(kind):
             return self._frame(asset, partition, columns)
-        wanted = Wanted(
-            PANDAS if kind is None else Wanted.of(kind, None).kind, by_partition=False, columns=columns
+        wanted = WantedTableType(
+            PANDAS if kind is None else WantedTableType.of(kind, None).kind,
+            by_partition=False,
+            columns=columns,
         )
         if wanted.kind is None or isinstance(columns, str):
             raise ConfigError(
@@ -314,7 +316,7 @@ class Step:
             )
         return named
 
-    def _found(self, place: Place, *, loads: bool = False) -> Found[Any]:
+    def _found(self, place: Place, *, loads: bool = False) -> StoredVersion[Any]:
         """The version of an input, verified if a policy covers it."""
         asset, partition = place.input(self._course, loads=loads), place.asset.partition
         try:
@@ -334,7 +336,7 @@ class Step:
         self._copy_if_due(place, version)
         return version
 
-    def _copy_if_due(self, place: Place, version: Found[Any]) -> None:
+    def _copy_if_due(self, place: Place, version: StoredVersion[Any]) -> None:
         """Retry the copies of an own input that were refused or have failed."""
         store = place.store
         if place.is_partners or not isinstance(store, Files) or not store.publish:

@@ -15,7 +15,7 @@ from decimal import Decimal
 from typing import Any, Final, cast
 
 from comity.protocol.writing.spelling import with_article
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
 from comity.steps.tables.formats import UnhashableError, is_table
@@ -34,7 +34,7 @@ PARTS_MAX: Final = 1_000_000
 """Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
 
 
-def content_digest(value: object) -> Measured:
+def content_digest(value: object) -> MeasuredVersion:
     """SHA-256 (hex) of what a value means, as a store returned it, and the number of bytes that were hashed.
 
     Raises:
@@ -45,7 +45,7 @@ def content_digest(value: object) -> Measured:
             return _table_content(value)
         hashing = _Hashing()
         hashing.take(value)
-        return Measured(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
+        return MeasuredVersion(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
     except UnhashableError:
         raise
     except Exception as exc:  # a value's own class may raise anything
@@ -54,11 +54,11 @@ def content_digest(value: object) -> Measured:
         ) from exc
 
 
-def _table_content(value: object) -> Measured:
+def _table_content(value: object) -> MeasuredVersion:
     # An index that holds data is kept by some stores. Row numbers are not data.
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
     found = table_digest(canonical_table(table))
-    return Measured(
+    return MeasuredVersion(
         found.digest, found.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
     )
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Declared:
+class DeclaredColumns:
     """The declared column types and partition columns of one output.
 
     Attributes:
@@ -34,10 +34,10 @@ class Declared:
     subject: str = ""
 
 
-NOTHING: Final = Declared()
+NOTHING: Final = DeclaredColumns()
 
 
-def require_declared(result: Result, schema: Any, declared: Declared) -> Subjects | None:
+def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> Subjects | None:
     """Check a staged table against its declaration. Withheld columns cannot be checked. Returns its subjects.
 
     Args:

@@ -9,7 +9,15 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
-from comity.steps.storage.port import LAKE_TABLE, FileError, FileMissingError, Found, Slot, Storage, words_of
+from comity.steps.storage.port import (
+    LAKE_TABLE,
+    FileError,
+    FileMissingError,
+    Slot,
+    Storage,
+    StoredVersion,
+    words_of,
+)
 from comity.steps.storage.samples_and_previews import IN_PLACE, is_kept_apart
 
 C = TypeVar("C")
@@ -59,7 +67,7 @@ class InputAsset(Protocol[C]):
         """Whether the asset is a partner's. The store never changes the files of partners."""
         ...
 
-    def find(self, partition: str) -> Found[C]:
+    def find(self, partition: str) -> StoredVersion[C]:
         """The version of one partition that is in place. A recorded version of an own asset is put in place first.
 
         Raises:
@@ -78,7 +86,7 @@ class StoredAsset:
     path: tuple[str, ...]
     partners: bool = False
 
-    def find(self, partition: str) -> Found[Any]:
+    def find(self, partition: str) -> StoredVersion[Any]:
         return self.storage.find(Slot(self.path, partition), words_of(self.name, partition))
 
     def apart(self, way: str) -> StoredAsset:
@@ -93,9 +101,9 @@ class StoredAsset:
 def admitted(
     asset: InputAsset[C],
     partition: str,
-    ask: Callable[[Found[C]], ReadAnswer],
+    ask: Callable[[StoredVersion[C]], ReadAnswer],
     folder: str = IN_PLACE,
-) -> Found[C]:
+) -> StoredVersion[C]:
     """The version of one partition that the node admits, with its record.
 
     Args:
@@ -141,7 +149,9 @@ def admitted(
     raise NotAdmittedError(message, causes, found.digest)
 
 
-def _recorded(asset: StoredAsset, partition: str, ask: Callable[[Found[C]], ReadAnswer]) -> Found[C] | None:
+def _recorded(
+    asset: StoredAsset, partition: str, ask: Callable[[StoredVersion[C]], ReadAnswer]
+) -> StoredVersion[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
     storage, slot = asset.storage, Slot(asset.path, partition)
     for staged in storage.unfinished(slot):
@@ -158,7 +168,7 @@ def _recorded(asset: StoredAsset, partition: str, ask: Callable[[Found[C]], Read
     return None
 
 
-def _vouched(version: Found[C], answer: ReadAnswer) -> Found[C]:
+def _vouched(version: StoredVersion[C], answer: ReadAnswer) -> StoredVersion[C]:
     return replace(version, rows=answer.rows, actuation=answer.actuation)
 
 

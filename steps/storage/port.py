@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
     from comity.node.subjects.subject_index import Subjects
     from comity.protocol.exchange.sealing import Heading
-    from comity.steps.storage.declared_columns import Declared
+    from comity.steps.storage.declared_columns import DeclaredColumns
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
 
@@ -44,7 +44,7 @@ NO_KEY: Final = (
     " outside of audit mode. In Dagster, pass the definitions through govern(defs)"
 )
 
-P = TypeVar("P", bound="Prepared")
+P = TypeVar("P", bound="StorableTable")
 S = TypeVar("S")
 C = TypeVar("C")
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class FileMissingError(FileError):
     """A file that is to be read is not there."""
 
 
-class Prepared(Protocol):
+class StorableTable(Protocol):
     """A table in the form that a store keeps."""
 
     @property
@@ -89,7 +89,7 @@ def words_of(name: str, partition: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class MeasuredVersion:
     """A staged version as it was read back: the digest (hex) and the size of its bytes, its rows and its columns."""
 
     digest: str
@@ -113,13 +113,13 @@ class Measured:
     """As in `ActuationForm`."""
 
 
-UNBOUND: Final = Measured(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
+UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
 """The content of a version that nobody can hash."""
 LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
 """The media type of the files of a Delta or Iceberg table."""
 
 
-def with_older_rows(measurement: Measured, *, kept: bool) -> Measured:
+def with_older_rows(measurement: MeasuredVersion, *, kept: bool) -> MeasuredVersion:
     """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
     return (
         replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
@@ -129,7 +129,7 @@ def with_older_rows(measurement: Measured, *, kept: bool) -> Measured:
 
 
 @dataclass(frozen=True, slots=True)
-class Found(Generic[C]):
+class StoredVersion(Generic[C]):
     """A version as it was read, once, with its sidecar. `C` is its content in the store's own form.
 
     Attributes:
@@ -253,7 +253,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def verify(self, staged: S, permitted: PermittedOutput, declared: Declared) -> Measured:
+    def verify(self, staged: S, permitted: PermittedOutput, declared: DeclaredColumns) -> MeasuredVersion:
         """Read a staged version back, and check it against its permit and its declaration.
 
         Raises:
@@ -262,7 +262,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def describe(self, staged: S) -> Measured:
+    def describe(self, staged: S) -> MeasuredVersion:
         """Describe a staged version without checking it. It may not even be a table."""
 
     @abstractmethod
@@ -303,7 +303,7 @@ class Storage(ABC, Generic[P, S]):
         """Put a version in place that no policy covers. It has no sidecar."""
 
     @abstractmethod
-    def find(self, slot: Slot, words: str) -> Found[Any]:
+    def find(self, slot: Slot, words: str) -> StoredVersion[Any]:
         """The version that is in place. `words` name the slot in errors.
 
         Raises:
@@ -312,11 +312,11 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def unfinished(self, slot: Slot) -> Iterator[Found[Any]]:
+    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[Any]]:
         """Yield the last staged versions, at most `NEXT_MAX`, the oldest first. They are read on demand."""
 
     @abstractmethod
-    def finish(self, slot: Slot, staged: Found[Any], sidecar: bytes) -> None:
+    def finish(self, slot: Slot, staged: StoredVersion[Any], sidecar: bytes) -> None:
         """Promote a version that another process has staged, and that the node has recorded.
 
         That process may still be running, and the record may belong to another staged version with the same content.
@@ -327,7 +327,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def sweep(self, slot: Slot, staged: Found[Any]) -> None:
+    def sweep(self, slot: Slot, staged: StoredVersion[Any]) -> None:
         """Delete a staged version that the node does not know, if its writer must have ended.
 
         Raises:
@@ -335,7 +335,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
 
-def portions(new: Iterable[T], prepared: Callable[[T], Prepared]) -> Iterator[list[T]]:
+def portions(new: Iterable[T], prepared: Callable[[T], StorableTable]) -> Iterator[list[T]]:
     """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
     some: list[T] = []
     size = 0

@@ -11,7 +11,7 @@ from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.port import FileError, Found, Slot, Storage, portions
+from comity.steps.storage.port import FileError, Slot, Storage, StoredVersion, portions
 from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 
@@ -56,7 +56,7 @@ class Store(ABC):
         """
 
     @abstractmethod
-    def parsed(self, found: Found[Any], *, partners: bool) -> object:
+    def parsed(self, found: StoredVersion[Any], *, partners: bool) -> object:
         """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""
 
     @abstractmethod

@@ -252,7 +252,7 @@ def written_table(data: bytes, form: Format) -> Table:
 
 
 @dataclass(frozen=True, slots=True)
-class Described:
+class CsvSummary:
     """The names of all columns of a CSV table, its number of rows, and the columns that were read, as texts."""
 
     names: tuple[str, ...]
@@ -261,7 +261,7 @@ class Described:
 
 
 @shows_no_value
-def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> Described:
+def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
     """Read the column names and the number of rows of a CSV table, and the values of some columns if they exist.
 
     Args:
@@ -277,7 +277,7 @@ def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> 
         check_names(names)
         wanted = sorted(set(columns) & set(names))
         table = csv_cells.cells(data, names, names if adopted else wanted, empty_is_none=adopted)
-        return Described(tuple(names), table.num_rows, table.select(wanted))
+        return CsvSummary(tuple(names), table.num_rows, table.select(wanted))
 
 
 def _read_within(file: Any, bounds: ReadBounds) -> Table:

@@ -20,7 +20,7 @@ from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, ki
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.seen_tables import Seen, array_of, columns_in, is_columnar
+from comity.steps.tables.seen_tables import SeenTable, array_of, columns_in, is_columnar
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
@@ -148,9 +148,9 @@ def columns_computed(value: Any) -> Iterator[Column]:
     Raises:
         UnwritableError: a query fails, or would give no rows to the next reader.
     """
-    if is_batch_frame(frame := value.frame if isinstance(value, Seen) else value):
+    if is_batch_frame(frame := value.frame if isinstance(value, SeenTable) else value):
         yield from columns_in_memory(frame.limit(ENGINE_ROWS).toPandas())
-    elif isinstance(value, Seen):
+    elif isinstance(value, SeenTable):
         yield from (column for part in value.parts(value.names) for column in columns_in_memory(part))
     elif _has_parts(value):
         for part in value.values():

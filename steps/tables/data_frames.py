@@ -68,7 +68,7 @@ def of_pandas(table: Table) -> Table:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedTableType:
     """The tables that an input of a step asks for.
 
     Attributes:
@@ -83,7 +83,7 @@ class Wanted:
     columns: Sequence[str] | None
 
     @classmethod
-    def of(cls, annotation: object, columns: Sequence[str] | None) -> Wanted:
+    def of(cls, annotation: object, columns: Sequence[str] | None) -> WantedTableType:
         """The tables that a type asks for."""
         named = list(_named(annotation))
         kind = next((kind for each in named if (kind := kind_of_class(each)) is not None), None)

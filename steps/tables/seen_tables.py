@@ -23,7 +23,7 @@ _LOGS: Final = ("_delta_log/", "metadata/")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Seen:
+class SeenTable:
     """A table.
 
     Attributes:
@@ -91,7 +91,7 @@ def _joined(several: Iterable[Sequence[str] | None]) -> list[str] | None:
     return list(found)
 
 
-def seen_in(value: Any) -> Seen | None:
+def seen_in(value: Any) -> SeenTable | None:
     """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
     if isinstance(value, os.PathLike):
         return seen_at(Path(cast("os.PathLike[str]", value)))
@@ -124,8 +124,8 @@ def seen_in(value: Any) -> Seen | None:
         return [value.schema if is_dataset else pa.table(value.head(0).collect()).schema]
 
     if is_batch_frame(value):
-        return Seen(names, cache(value.count), parts, value)
-    return Seen(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
+        return SeenTable(names, cache(value.count), parts, value)
+    return SeenTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
 
 
 def array_of(column: Any) -> Any:
@@ -137,7 +137,7 @@ def array_of(column: Any) -> Any:
         return pa.array(column.astype(str), pa.string(), mask=column.isna().to_numpy())
 
 
-def seen_at(path: AnyPath, *, csv: bool = True) -> Seen | None:
+def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
     """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
     names: list[Sequence[str]] = []
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
@@ -173,7 +173,9 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> Seen | None:
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
-        return Seen(_joined(names) or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+        return (
+            SeenTable(_joined(names) or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+        )
     return None
 
 

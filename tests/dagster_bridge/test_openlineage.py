@@ -17,7 +17,7 @@ from api_calls import equip
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.node.client.forms import DatasetForm
-from comity.steps.dbt.plan import Built
+from comity.steps.dbt.plan import BuiltModel
 from comity.steps.storage.dataset_names import file_dataset
 from dagster_runs import run_beside
 from exec_runs import Bench
@@ -126,4 +126,7 @@ def test_other_places_are_unknown(path: str) -> None:
 @pytest.mark.parametrize("partition", ["", "2026-01-02"])
 def test_the_place_of_a_model_reaches_its_content(partition: str) -> None:
     table = DatasetForm("postgres://db:5432", "shop.main.a")
-    assert content_of(Built("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition).dataset == table
+    assert (
+        content_of(BuiltModel("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition).dataset
+        == table
+    )

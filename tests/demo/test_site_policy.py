@@ -66,9 +66,9 @@ def ask(
 def made(
     world: World, member: Organization, asset: str, inputs: tuple[bytes, ...] = (), **more: Any
 ) -> SignedRecord:
-    _, pursuit = ask(world, member, asset, inputs, **more)
-    assert pursuit.standing == "permitted", (pursuit.causes, pursuit.needs)
-    return member.actuate(pursuit.permit.record)
+    _, tracked = ask(world, member, asset, inputs, **more)
+    assert tracked.standing == "permitted", (tracked.causes, tracked.needs)
+    return member.actuate(tracked.permit.record)
 
 
 def by_steward(clinic: Organization) -> dict[str, Any]:
@@ -97,9 +97,9 @@ def tell_of_officer(world: World, who: str, asset: str) -> None:
 
 
 def pooled(world: World, inputs: tuple[bytes, ...]) -> SignedRecord:
-    intent, pursuit = ask(world, world[INSTITUTE], "pooled", inputs)
-    assert pursuit.standing == "deferred"
-    assert [need.parameters for need in pursuit.needs] == [{"class": "data-protection-officer"}]
+    intent, tracked = ask(world, world[INSTITUTE], "pooled", inputs)
+    assert tracked.standing == "deferred"
+    assert [need.parameters for need in tracked.needs] == [{"class": "data-protection-officer"}]
     again = approved(world, intent, "officer/4d11")
     assert again.standing == "permitted", (again.causes, again.needs)
     return world[INSTITUTE].actuate(again.permit.record)
@@ -110,7 +110,7 @@ def approved(world: World, intent: SignedRecord, who: str) -> Any:
     world.tell(world[SOUTH].approve(who, intent))
     requester, now = world[INSTITUTE].requester, START + 2
     world.carry(requester, requester.handle(now, AskAgain(intent.id)), now, frozenset())
-    return requester.pursuit(intent.id)
+    return requester.tracked(intent.id)
 
 
 def test_the_rules_have_no_problems() -> None:
@@ -120,8 +120,8 @@ def test_the_rules_have_no_problems() -> None:
 
 
 def test_released_is_restricted(world: World) -> None:
-    _, pursuit = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
-    (claim,) = pursuit.permit.body.claims
+    _, tracked = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
+    (claim,) = tracked.permit.body.claims
     columns = columns_of(world, "*/released")
     assert tuple(columns[i] for i in sorted(indices_of(claim.extent.columns))) == RELEASED
     (obligation,) = claim.obligations
@@ -129,15 +129,15 @@ def test_released_is_restricted(world: World) -> None:
 
 
 def test_nothing_is_released_that_nobody_has_asked_for(world: World) -> None:
-    _, pursuit = ask(world, world[NORTH], "released")
-    assert pursuit.standing == "refused"
-    assert "nobody_asked" in {cause.code for cause in pursuit.causes}
+    _, tracked = ask(world, world[NORTH], "released")
+    assert tracked.standing == "refused"
+    assert "nobody_asked" in {cause.code for cause in tracked.causes}
 
 
 def test_health_data_stays_home(world: World) -> None:
-    _, pursuit = ask(world, world[INSTITUTE], "enrolment", crossings=(crossing(SOUTH, **PATIENTS),))
-    assert pursuit.standing == "refused"
-    assert {cause.code for cause in pursuit.causes} == {"health_data_leaves_home"}
+    _, tracked = ask(world, world[INSTITUTE], "enrolment", crossings=(crossing(SOUTH, **PATIENTS),))
+    assert tracked.standing == "refused"
+    assert {cause.code for cause in tracked.causes} == {"health_data_leaves_home"}
 
 
 def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: World) -> None:
@@ -186,33 +186,33 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
         return ask(world, institute, asset, inputs, who="agent/finder", run=asset, offered=(ticket,))[1]
 
     assert as_agent("drafts/events").standing == "permitted"
-    pursuit = as_agent("survival")
-    assert pursuit.standing == "refused"
-    assert [(c.code, c.parameters["bound"]) for c in pursuit.causes] == [("credential_bound", "assets")]
+    tracked = as_agent("survival")
+    assert tracked.standing == "refused"
+    assert [(c.code, c.parameters["bound"]) for c in tracked.causes] == [("credential_bound", "assets")]
 
 
 def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> None:
     inputs = released(world)
-    _, pursuit = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))
-    assert pursuit.standing == "permitted"
-    _, pursuit = ask(world, world[INSTITUTE], "enrolment", inputs, down=(NORTH,), run="run-2")
-    assert pursuit.standing == "deferred"
-    assert [(need.code, need.parameters) for need in pursuit.needs] == [("consent", {"member": NORTH})]
-    _, pursuit = ask(world, world[INSTITUTE], "enrolment", inputs, down=(SOUTH,), run="run-3")
-    assert pursuit.standing == "permitted"
+    _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))
+    assert tracked.standing == "permitted"
+    _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(NORTH,), run="run-2")
+    assert tracked.standing == "deferred"
+    assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": NORTH})]
+    _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(SOUTH,), run="run-3")
+    assert tracked.standing == "permitted"
 
 
 def test_outcomes_wait_for_a_review_by_the_clinic(world: World) -> None:
-    _, pursuit = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
-    assert pursuit.standing == "deferred"
-    assert [(need.code, need.parameters) for need in pursuit.needs] == [("code_review", {"member": SOUTH})]
+    _, tracked = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
+    assert tracked.standing == "deferred"
+    assert [(need.code, need.parameters) for need in tracked.needs] == [("code_review", {"member": SOUTH})]
 
 
 def test_without_a_measured_context_nothing_is_made(world: World) -> None:
     intent = world[NORTH].intent("follow_up", purpose=STUDY)
-    pursuit = world.decide(intent)
-    assert pursuit.standing == "deferred"
-    assert [need.code for need in pursuit.needs] == ["tier"]
+    tracked = world.decide(intent)
+    assert tracked.standing == "deferred"
+    assert [need.code for need in tracked.needs] == ["tier"]
 
 
 def test_the_rule_that_a_clinic_adds_leaves_small_counts_out_of_drafts(tmp_path: Path) -> None:
@@ -220,8 +220,8 @@ def test_the_rule_that_a_clinic_adds_leaves_small_counts_out_of_drafts(tmp_path:
         (tmp_path / name).write_bytes(content)
     policy, taxonomy = read_policy(tmp_path / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
     world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
-    _, pursuit = ask(world, world[INSTITUTE], "drafts/events")
-    (claim,) = pursuit.permit.body.claims
+    _, tracked = ask(world, world[INSTITUTE], "drafts/events")
+    (claim,) = tracked.permit.body.claims
     assert [(each.code, dict(each.parameters)) for each in claim.obligations] == [
         ("min_count", {"column": "patients", "least": 5})
     ]

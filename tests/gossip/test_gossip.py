@@ -9,7 +9,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.gossip.gossip import BURST, HEARD_MAX, Allowance, Listener, interval_s, pace_taken
+from comity.gossip.gossip import BURST, HEARD_MAX, Listener, RateLimit, interval_s, pace_taken
 from comity.gossip.transport import Peer
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
@@ -95,7 +95,7 @@ def test_who_does_not_listen_loses_the_newest() -> None:
 @given(st.lists(st.floats(0, 5), max_size=200), st.integers(1, 20))
 def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> None:
     now = [0.0]
-    allowance = Allowance(lambda: now[0])
+    allowance = RateLimit(lambda: now[0])
     taken = 0
     for pause in pauses:
         now[0] += pause
@@ -104,7 +104,7 @@ def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> Non
 
 
 def test_one_authors_flood_costs_no_other_its_word() -> None:
-    allowance = Allowance(lambda: 0.0)
+    allowance = RateLimit(lambda: 0.0)
     assert [allowance.take("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
     assert allowance.take("quiet", 1.0)
 

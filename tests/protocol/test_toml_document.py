@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import Written, parse_toml
+from comity.protocol.writing.toml_document import TomlFormat, parse_toml
 
 BYTES_MAX = 100_000
 TEXT = """\
@@ -141,16 +141,17 @@ def test_a_schema_names_the_innermost_key_that_is_wrong(text: str, said: str) ->
 
 @dataclass
 class Part:
-    weight: Annotated[int, Written("a number", int)]
-    colour: Annotated[Literal["red", "green"], Written("red or green")] = "red"
+    weight: Annotated[int, TomlFormat("a number", int)]
+    colour: Annotated[Literal["red", "green"], TomlFormat("red or green")] = "red"
 
 
 @dataclass
 class Whole:
-    name: Annotated[str, Written("text")]
+    name: Annotated[str, TomlFormat("text")]
     parts: tuple[Part, ...] = ()
     sizes: Mapping[
-        Annotated[str, msgspec.Meta(max_length=1), Written("a letter")], Annotated[int, Written("a size")]
+        Annotated[str, msgspec.Meta(max_length=1), TomlFormat("a letter")],
+        Annotated[int, TomlFormat("a size")],
     ] = field(default_factory=dict)
 
 

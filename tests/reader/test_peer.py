@@ -195,10 +195,10 @@ async def test_its_vote_is_asked_for_and_its_decline_is_heard() -> None:
         assert first.id == second.id
         assert meeting.automation.id in meeting.missing
         assert meeting.automation.id in meeting.library.held
-        pursuit = meeting.core.requester.pursuit(intent.id)
-        assert pursuit is not None
-        await meeting.until(lambda: pursuit.declined)
-        assert pursuit.declined == {SOUTH: meeting.code}
+        tracked = meeting.core.requester.tracked(intent.id)
+        assert tracked is not None
+        await meeting.until(lambda: tracked.declined)
+        assert tracked.declined == {SOUTH: meeting.code}
 
 
 async def test_what_it_offers_is_held() -> None:

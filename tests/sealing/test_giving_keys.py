@@ -9,7 +9,7 @@ import pytest
 
 import comity
 from comity.node.clearance import table as clearance
-from comity.node.clearance.request import Remedy, Unmet
+from comity.node.clearance.request import Remedy, UnmetCondition
 from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.intents.work import keys
@@ -148,7 +148,7 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     def first_has_lapsed(request):
         for core, _, permit in request.permits if request.use == "own_key" else ():
             lapsed.update(() if lapsed else [permit.id])
-            yield from [Unmet(TermForm("permit_expired"), core)] * (permit.id in lapsed)
+            yield from [UnmetCondition(TermForm("permit_expired"), core)] * (permit.id in lapsed)
 
     row = clearance.Row(first_has_lapsed, Remedy.NEW_DECISION, {})
     monkeypatch.setattr(clearance, "TABLE", (row, *clearance.TABLE))

@@ -14,12 +14,12 @@ from typing import NamedTuple
 import pytest
 
 from comity.attestation.authority.epochs import quorum_of
-from comity.attestation.machines.ballots import Choice, Said, may_commit, may_prepare
+from comity.attestation.machines.ballots import BallotStatements, Choice, may_commit, may_prepare
 
 EPOCHS = (b"X", b"Y")
 NOTHING = b""
 
-Rule = Callable[[Said, Choice, frozenset[Choice]], bool]
+Rule = Callable[[BallotStatements, Choice, frozenset[Choice]], bool]
 
 
 class Stand(NamedTuple):
@@ -28,10 +28,10 @@ class Stand(NamedTuple):
     prepared: tuple[bytes, ...]
     committed: tuple[bytes, ...]
 
-    def said(self) -> Said:
+    def said(self) -> BallotStatements:
         commits = [Choice(ballot, epoch) for ballot, epoch in enumerate(self.committed) if epoch]
         spoken = [b for b, both in enumerate(zip(self.prepared, self.committed, strict=True)) if any(both)]
-        return Said(max(spoken, default=-1), max(commits, default=None))
+        return BallotStatements(max(spoken, default=-1), max(commits, default=None))
 
 
 Stands = tuple[Stand, ...]
@@ -138,12 +138,12 @@ def test_no_run_chooses_two_epochs() -> None:
     assert states > 10_000, "the members hardly said anything"
 
 
-def commits_below(statements: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
+def commits_below(statements: BallotStatements, choice: Choice, prepared: frozenset[Choice]) -> bool:
     """Without the rule about lower ballots."""
     return may_commit(statements._replace(last=-1), choice, prepared)
 
 
-def forgets_its_lock(statements: Said, choice: Choice, prepared: frozenset[Choice]) -> bool:
+def forgets_its_lock(statements: BallotStatements, choice: Choice, prepared: frozenset[Choice]) -> bool:
     return may_prepare(statements._replace(lock=None), choice, prepared)
 
 

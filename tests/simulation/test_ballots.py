@@ -20,7 +20,7 @@ from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.machines import next_epoch as succession_module
 from comity.node.core import peer_requests as answering_module
 from comity.node.core.core import CoalitionCore
-from comity.node.core.next_epoch import Choosing
+from comity.node.core.next_epoch import EpochChooser
 from comity.protocol.exchange.frames import PageFrame
 
 SEEDS, THOROUGH_SEEDS = 30, 1_000
@@ -182,7 +182,7 @@ def planted_silence(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_quick_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restored nodes that speak before they have read what they had said."""
-    monkeypatch.setattr(Choosing, "_remembers", lambda *_: True)
+    monkeypatch.setattr(EpochChooser, "_remembers", lambda *_: True)
 
 
 def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from comity.attestation.judgement.tally import Permitted, RefusedByQuorum, tally
+from comity.attestation.judgement.tally import PermittedByQuorum, RefusedByQuorum, tally
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
 from comity.protocol.bodies.outcome import Mode
 from next_epochs import commits, successor
@@ -60,7 +60,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
     simulation.check_safety()
     accused = {one.member for one, _ in world[requester].holdings.take_contradictions()}
     assert accused <= set(members[:liars]), "an honest member is accused"
-    return {Permitted, RefusedByQuorum} <= decisions
+    return {PermittedByQuorum, RefusedByQuorum} <= decisions
 
 
 @pytest.mark.parametrize(
@@ -91,5 +91,5 @@ def test_a_second_node_votes_under_an_epoch_that_its_member_has_given_up(*, has_
     chosen = commits(world, successor(world, START - 1, signers=three, certificate="ballot"), three)
     world.tell(*chosen, only=(SOUTH, INSTITUTE))
     simulation = Simulation(world, 0)
-    assert (Permitted in ask_every_node(simulation, NORTH)) == has_second
+    assert (PermittedByQuorum in ask_every_node(simulation, NORTH)) == has_second
     assert BOARD in {vote.header.member for vote in simulation.votes}

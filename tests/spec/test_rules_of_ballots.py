@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.machines.ballots import Choice, Said, may_commit, may_prepare
+from comity.attestation.machines.ballots import BallotStatements, Choice, may_commit, may_prepare
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
@@ -27,25 +27,25 @@ THREE = (NORTH, SOUTH, INSTITUTE)
 def test_a_member_prepares_once_in_a_ballot_and_never_in_an_earlier_one(
     ballot: int, *, allowed: bool
 ) -> None:
-    assert may_prepare(Said(5), Choice(ballot, ONE), set()) == allowed
+    assert may_prepare(BallotStatements(5), Choice(ballot, ONE), set()) == allowed
 
 
 @pytest.mark.parametrize("last", [4, 5, 6])
 def test_a_member_commits_in_no_ballot_below_its_last(last: int) -> None:
     choice = Choice(5, ONE)
-    assert may_commit(Said(last), choice, {choice}) == (last <= 5)
+    assert may_commit(BallotStatements(last), choice, {choice}) == (last <= 5)
 
 
 def test_a_member_commits_what_a_quorum_has_prepared_and_once() -> None:
     choice = Choice(5, ONE)
-    assert not may_commit(Said(5), choice, {Choice(5, OTHER), Choice(4, ONE)})
-    assert not may_commit(Said(5, choice), choice, {choice})
-    assert may_commit(Said(5, Choice(4, OTHER)), choice, {choice})
+    assert not may_commit(BallotStatements(5), choice, {Choice(5, OTHER), Choice(4, ONE)})
+    assert not may_commit(BallotStatements(5, choice), choice, {choice})
+    assert may_commit(BallotStatements(5, Choice(4, OTHER)), choice, {choice})
 
 
 @pytest.mark.parametrize(("prepared", "allowed"), [(3, False), (4, False), (5, True), (6, True), (7, False)])
 def test_a_lock_is_left_for_what_a_quorum_has_prepared_since(prepared: int, *, allowed: bool) -> None:
-    said = Said(6, Choice(4, ONE))
+    said = BallotStatements(6, Choice(4, ONE))
     assert may_prepare(said, Choice(7, ONE), set())
     assert may_prepare(said, Choice(7, OTHER), {Choice(prepared, OTHER)}) == allowed
 
@@ -54,9 +54,9 @@ def test_who_has_committed_the_next_epoch_votes_no_more() -> None:
     world = World(ballots=True)
     epoch = successor(world, START, signers=THREE, certificate="ballot")
     world.tell(*commits(world, epoch, (NORTH,)))
-    pursuit = world.decide(world[SOUTH].intent("patients"))
-    assert pursuit.declined == {NORTH: "epoch_changing"}
-    assert pursuit.standing == "permitted", "the other three are a quorum"
+    tracked = world.decide(world[SOUTH].intent("patients"))
+    assert tracked.declined == {NORTH: "epoch_changing"}
+    assert tracked.standing == "permitted", "the other three are a quorum"
 
 
 class Watched(MemoryStore):

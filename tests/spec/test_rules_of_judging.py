@@ -15,7 +15,7 @@ from comity.attestation.bundles.offline import case_of, differences, read_unpinn
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester_events import AskAgain, Declined, IntentFiled, SendAsk
+from comity.attestation.machines.requester_events import AskAgain, IntentFiled, SendAsk, VoterAbstained
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreVote
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError, VerificationError
@@ -71,7 +71,7 @@ def test_a_requester_signs_one_ask_for_a_round() -> None:
                 asks.append(effect.ask)
                 for name in FOUR:
                     # All decline, so that it may ask once more.
-                    effects = list(north.requester.handle(now, Declined(name, effect.ask.id, "clock")))
+                    effects = list(north.requester.handle(now, VoterAbstained(name, effect.ask.id, "clock")))
         effects = list(north.requester.handle(now, AskAgain(intent.id)))
     rounds = [north.holdings.get(ask.id).body.t for ask in {a.id: a for a in asks}.values()]
     assert len(rounds) > 1
@@ -81,11 +81,11 @@ def test_a_requester_signs_one_ask_for_a_round() -> None:
 def test_a_vote_that_nobody_could_read_is_not_cast(monkeypatch: pytest.MonkeyPatch) -> None:
     """The form's bounds are smaller than what the judgement says: the voter abstains, and stores nothing."""
     world = World(FOUR)
-    pursuit = world.decide(world[NORTH].intent("plain/a"))
+    tracked = world.decide(world[NORTH].intent("plain/a"))
     small = {**KINDS, "vote": dataclasses.replace(KINDS["vote"], bytes_max=100)}
     monkeypatch.setattr(envelope, "KINDS", small)
     fresh = World(FOUR)[SOUTH]
-    effects = fresh.voter.handle(START, AskArrived(pursuit.ask.record, (pursuit.intent.record,)))
+    effects = fresh.voter.handle(START, AskArrived(tracked.ask.record, (tracked.intent.record,)))
     (decline,) = [effect for effect in effects if isinstance(effect, Decline)]
     assert decline.code == "vote_large"
     assert not any(isinstance(effect, StoreVote | SendVote) for effect in effects)
@@ -105,11 +105,11 @@ def test_sets_of_ids_are_read_in_any_order() -> None:
     inputs = [north.actuate(permit_of(world, north.intent(f"plain/{name}"))).id for name in "ab"]
     intent = north.intent("plain/c", inputs=inputs)
     turned = _inputs_turned(intent, north.node)
-    pursuits = [world.decide(each) for each in (intent, turned)]
-    assert [pursuit.standing for pursuit in pursuits] == ["permitted", "permitted"]
-    said = [[vote.body.judgements for _, vote in sorted(p.votes.items())] for p in pursuits]
+    tracked_intents = [world.decide(each) for each in (intent, turned)]
+    assert [tracked.standing for tracked in tracked_intents] == ["permitted", "permitted"]
+    said = [[vote.body.judgements for _, vote in sorted(p.votes.items())] for p in tracked_intents]
     assert said[0] == said[1]
-    made = north.actuate(pursuits[1].permit.record)
+    made = north.actuate(tracked_intents[1].permit.record)
     after = north.intent("plain/d", inputs=(made.id,))
     assert north.holdings.get(made.id) is not None
     body: Any = north.holdings.get(made.id).body
@@ -151,8 +151,8 @@ def test_sets_of_governance_are_read_in_any_order() -> None:
         grants = {name: value[::way] for name, value in granted.items()}
         world.tell(institute.credential("automation/sets", kind="automation", held_by="node/n1", **grants))
         intent = institute.intent("plain/a", who="automation/sets")
-        pursuit = world.decide(intent, (institute.evidence(intent),))
-        (claim,) = pursuit.permit.body.claims
+        tracked = world.decide(intent, (institute.evidence(intent),))
+        (claim,) = tracked.permit.body.claims
         # The state lists what the credential grants in its order, and says the same.
         state = msgspec.structs.replace(
             claim.state, authority_classes=tuple(sorted(claim.state.authority_classes))

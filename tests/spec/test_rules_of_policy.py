@@ -115,15 +115,15 @@ def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
     bad = policy_body(rules=RULES + "nonsense")
     record = write_exact(north.owner, "policy", bad)
     world.tell(record)
-    pursuit = world.decide(north.intent("plain/a"))
-    assert pursuit.standing == "permitted"
+    tracked = world.decide(north.intent("plain/a"))
+    assert tracked.standing == "permitted"
     for name in (NORTH, SOUTH):
         world[name].holdings.adopt(successor(world, START, policies=(digest_of(bad),)))
         assert world[name].holdings.governance() is None
-    ask = north.holdings.get(pursuit.ask.id)
+    ask = north.holdings.get(tracked.ask.id)
     assert ask is not None
     other = world[NORTH].node.write("ask", _at(ask.body, START + 1), START + 1)
-    effects = world[SOUTH].voter.handle(START + 1, AskArrived(other, (pursuit.intent.record,)))
+    effects = world[SOUTH].voter.handle(START + 1, AskArrived(other, (tracked.intent.record,)))
     assert [effect.code for effect in effects if isinstance(effect, Decline)] == ["governance_missing"]
 
 

@@ -62,8 +62,8 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        pursuit = node.core.requester.pursuit(intent)
-        return pursuit is not None and pursuit.standing == "permitted"
+        tracked = node.core.requester.tracked(intent)
+        return tracked is not None and tracked.standing == "permitted"
 
     await node.service.wait_for(intent, settled, 30)
     return await node.service.call(lambda: decisions.answer(node.core, intent))
@@ -160,9 +160,9 @@ def core_of(world: World, name: str) -> CoalitionCore:
 def test_who_sent_a_request_changes_no_judgement(sender: str) -> None:
     """One ask, handed in by its author, by its voter's own organization, or by a third: the same vote, to the byte."""
     world = World(FOUR)
-    pursuit = world.decide(world[NORTH].intent("plain/a"))
+    tracked = world.decide(world[NORTH].intent("plain/a"))
     frame = encode_frame(
-        AskFrame(ask=pursuit.ask.record.encoded(), records=(pursuit.intent.record.encoded(),))
+        AskFrame(ask=tracked.ask.record.encoded(), records=(tracked.intent.record.encoded(),))
     )
     expected = answer_peer(core_of(world, SOUTH), frame, f"spiffe://{NORTH}/node/n1")
     answered = answer_peer(core_of(world, SOUTH), frame, sender)

@@ -19,7 +19,7 @@ from comity.node.client import (
     VerificationForm,
 )
 from comity.node.home.keystore import create_key
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
@@ -42,7 +42,7 @@ async def solo(place: Path, **options: Any) -> AsyncGenerator[RunningHouse]:
 
 async def equip(house: RunningHouse, **changes: Any) -> SignedRecord:
     """Publish a credential that the node's own key holds."""
-    wish = Wish("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
+    wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
     record, _ = issued(hand_of(house.home), dataclasses.replace(wish, **changes))
     await submit_record(house, record)
     return record
@@ -52,7 +52,9 @@ async def approver(house: RunningHouse, key: Path, *classes: str) -> str:
     """Make the key of a person who may approve with these classes. Answers with the id of the credential."""
     create_key(key)
     public = key.with_name(f"{key.stem}.pub.json")
-    wish = Wish(f"person/{key.stem}", "person", classes, public, actions=("approve",), assets=("**",))
+    wish = CredentialOptions(
+        f"person/{key.stem}", "person", classes, public, actions=("approve",), assets=("**",)
+    )
     record, _ = issued(hand_of(house.home), wish)
     await submit_record(house, record)
     return record.id.hex()

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.evidence.verdict import Given, platform_of
+from comity.attestation.evidence.verdict import VerifierContext, platform_of
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
@@ -92,7 +92,7 @@ def attested(
     machines = {}
     if device is not None:
         verdict = verify(
-            made.kind, made.quoted, Given(START, None, made.endorsements, frozenset({made.root}))
+            made.kind, made.quoted, VerifierContext(START, None, made.endorsements, frozenset({made.root}))
         )
         machines = {"type": made.kind, "platforms": (platform_of(made.kind, verdict),), "roots": (made.root,)}
     endorsed = [by.owner.write("endorsement", each, START - 60) for each in files]

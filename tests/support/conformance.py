@@ -120,11 +120,11 @@ class _Telling:
         self.made = b""
 
     def ask(self, intent: SignedRecord, *offered: SignedRecord) -> Any:
-        pursuit = self.world.decide(intent, offered)
-        chosen = pursuit.votes.get(BOARD) or next(iter(pursuit.votes.values()))
+        tracked = self.world.decide(intent, offered)
+        chosen = tracked.votes.get(BOARD) or next(iter(tracked.votes.values()))
         self.votes.append(chosen.id)
-        self.world[intent.header.member].holdings.admit([v.record for v in pursuit.votes.values()])
-        return pursuit
+        self.world[intent.header.member].holdings.admit([v.record for v in tracked.votes.values()])
+        return tracked
 
 
 def build(edition: Edition) -> Bundle:
@@ -404,16 +404,16 @@ def _contradictions(telling: _Telling) -> None:
     telling.ask(institute.intent("plain/both", inputs=(made[0].id, made[1].id)))
     world.tell(_proof(world, one, two))
     telling.ask(institute.intent("plain/proved", inputs=(made[1].id,)))
-    pursuit = world.decide(institute.intent("plain/asked", run="asked"))
-    body = msgspec.structs.replace(pursuit.ask.body, salt=NO_SALT, relied=())
-    second = institute.node.write("ask", body, START, subject=(pursuit.intent.id,))
+    tracked = world.decide(institute.intent("plain/asked", run="asked"))
+    body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=())
+    second = institute.node.write("ask", body, START, subject=(tracked.intent.id,))
     board = world[BOARD]
     board.holdings.admit([second])
-    world.tell(_proof(world, pursuit.ask, board.holdings.get(second.id)), only=[BOARD])
+    world.tell(_proof(world, tracked.ask, board.holdings.get(second.id)), only=[BOARD])
     board.voter = type(board.voter)(board.node, board.holdings, START - 3600)
     (vote,) = [
         effect.vote
-        for effect in board.voter.handle(START, AskArrived(pursuit.ask.record, pursuit.attached))
+        for effect in board.voter.handle(START, AskArrived(tracked.ask.record, tracked.attached))
         if isinstance(effect, SendVote)
     ]
     board.holdings.admit([vote])

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeVar
 from comity.attestation.machines.holdings import Holdings
 from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.batches import Brought
+from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
@@ -256,7 +256,7 @@ class Story:
 
     def request(self, member: str, frame: bytes, sender: str) -> bytes | None:
         answer = self.at(member, lambda core: answer_peer(core, frame, sender))
-        if isinstance(answer, Brought):
+        if isinstance(answer, RequestWithRecords):
             brought = answer
             self.at(member, lambda core: core.admit(map(decode_record, brought.records)))
             if brought.answer is not None:
@@ -302,8 +302,8 @@ class Story:
 
     def stands(self, name: str, answer: StepAnswer) -> str:
         """Where an intent stands; empty where its node has forgotten it."""
-        pursuit = self.cores[name].requester.pursuit(bytes.fromhex(answer.intent))
-        return pursuit.standing if pursuit is not None else ""
+        tracked = self.cores[name].requester.tracked(bytes.fromhex(answer.intent))
+        return tracked.standing if tracked is not None else ""
 
     def work(self, name: str, answer: StepAnswer) -> bool:
         """Whether the output is made. What was forgotten, or is another's, is asked for again."""

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from comity.node.client import PermittedOutput
-from comity.steps.dbt.plan import Built, Plan, Results, write_plan
+from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
 from dbt_processes import HELD, run_dbt
 
 PROJECT = """\
@@ -53,7 +53,7 @@ class GovernedRun:
         )
         self.status = done.returncode
         self.output = done.stdout.decode()
-        self.built: dict[str, Built] = Results(results).so_far()
+        self.built: dict[str, BuiltModel] = Results(results).so_far()
         self.results = self._results()
 
     def _results(self) -> dict[str, tuple[str, str]]:

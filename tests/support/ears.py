@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from comity.gossip.gossip import Heard
+from comity.gossip.gossip import GossipMessage
 from roads import Site
 
 TOPIC = "/comity/heads/1.0.0/test"
@@ -26,17 +26,17 @@ class Ear:
     """What a node has heard."""
 
     def __init__(self, site: Site, nursery: trio.Nursery) -> None:
-        self.heard: list[Heard] = []
+        self.heard: list[GossipMessage] = []
         self._more = trio.Event()
         nursery.start_soon(self._listen, port(site).heard())
 
-    async def _listen(self, channel: trio.MemoryReceiveChannel[Heard]) -> None:
+    async def _listen(self, channel: trio.MemoryReceiveChannel[GossipMessage]) -> None:
         async for message in channel:
             self.heard.append(message)
             self._more.set()
             self._more = trio.Event()
 
-    async def hears(self, payload: bytes) -> Heard:
+    async def hears(self, payload: bytes) -> GossipMessage:
         with trio.fail_after(HEARS_S):
             while True:
                 found = next((m for m in self.heard if m.payload == payload), None)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from comity.steps.engines.connections import opened
-from comity.steps.engines.publishing import Published, publish
+from comity.steps.engines.publishing import PublishResult, publish
 from warehouses import Warehouse, in_engines
 
 
@@ -74,7 +74,7 @@ FAST_ENGINES = list(in_engines(*(name for name, each in ENGINES.items() if _THOR
 in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
 
 
-def published(warehouse: Warehouse, table, sql: str, permit, parts=None) -> Published:
+def published(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:
     """Publish a query, without a node. `table` is a `comity.Table`, or a name in the schema."""
     with opened(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
         return publish(target, warehouse.query(sql), permit, parts or {"": {}})

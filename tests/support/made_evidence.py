@@ -19,7 +19,7 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.protocol.deciding.evidence import Hardware, Quoted
 
 DAY = 86_400
@@ -37,8 +37,8 @@ class Made:
     root: bytes
     root_pem: bytes
 
-    def given(self, t: int, nonce: bytes | None) -> Given:
-        return Given(t, nonce, self.endorsements, frozenset({self.root}))
+    def given(self, t: int, nonce: bytes | None) -> VerifierContext:
+        return VerifierContext(t, nonce, self.endorsements, frozenset({self.root}))
 
 
 def measured(name: str) -> bytes:

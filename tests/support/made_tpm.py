@@ -52,7 +52,7 @@ def _spki(key) -> bytes:
 
 @dataclass(frozen=True)
 class Root:
-    """A maker's root. `certificate` is an endorsement, and `digest` is the name for `Given.roots`."""
+    """A maker's root. `certificate` is an endorsement, and `digest` is the name for `VerifierContext.roots`."""
 
     name: str = "Test root of TPMs"
 

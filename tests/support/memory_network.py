@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from comity.gossip.gossip import Allowance, Heard, Listener, pace_taken
+from comity.gossip.gossip import GossipMessage, Listener, RateLimit, pace_taken
 from comity.gossip.guests import GuestHandler
 from comity.gossip.transport import (
     Bounds,
@@ -132,7 +132,7 @@ class MemoryGossip:
             )
         self._transport.spread(payload)
 
-    def heard(self) -> trio.MemoryReceiveChannel[Heard]:
+    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         return self.listener.heard()
 
 
@@ -153,7 +153,7 @@ class MemoryTransport:
         self._working: dict[bytes, int] = {}
         self._presence = Presence()
         self._nursery: trio.Nursery | None = None
-        self._authors = Allowance(trio.current_time)
+        self._authors = RateLimit(trio.current_time)
         self.gossip = MemoryGossip(self)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -24,7 +24,7 @@ from comity.node.store.rows import (
     QUERY_ROWS_MAX,
     Cursor,
     FeedPage,
-    Filed,
+    FiledRecord,
     Head,
     IntentRow,
     Observation,
@@ -217,11 +217,11 @@ class MemoryStore:
             and not (execution and log_of(record) == "governance")
         ][:limit]
 
-    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
+    def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
         with self._lock:
             return self._after((self._places[i] for i in self._about.get(subject, ())), after)[:limit]
 
-    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[Filed]:
+    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[FiledRecord]:
         found = self.at_places(sorted(place for place in places if place > after))
         return [each for each in found if coalition in (None, coalition_of(self._records[each.id]))]
 
@@ -334,15 +334,15 @@ class MemoryStore:
         rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))
         return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
 
-    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[FiledRecord]:
         return self._after((row.row for row in self._of(VersionRow, asset)), after, coalition)[:limit]
 
-    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[FiledRecord]:
         return self._after((row.row for row in self._of(VersionRow) if row.has_subjects), after, coalition)[
             :limit
         ]
 
-    def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+    def made_from(self, version: bytes, after: int, limit: int) -> list[FiledRecord]:
         places = sorted(row.row for row in self._of(InputRow, version) if row.promoted and row.row > after)
         return self.at_places(places[:limit])
 
@@ -353,7 +353,7 @@ class MemoryStore:
     def readers(self, versions: Iterable[bytes]) -> set[int]:
         return {row.row for version in versions for row in self._of(InputRow, version)}
 
-    def at_places(self, places: Iterable[int]) -> list[Filed]:
+    def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
         with self._lock:
             self._require_open()
             return [

@@ -14,7 +14,7 @@ import trio
 from comity.gossip.transport import Peer
 from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.core.core import CoalitionCore
-from comity.node.core.gossiping import Gossiping
+from comity.node.core.gossiping import GossipTask
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.protocol.writing.identifiers import sha256
@@ -102,7 +102,7 @@ class RunningNode:
                     await nursery.start(self.transport.run)
                     await nursery.start(self.service.run, self.transport)
                     if GOSSIP:
-                        await nursery.start(Gossiping(self.service, self.transport.gossip).run)
+                        await nursery.start(GossipTask(self.service, self.transport.gossip).run)
                     task_status.started()
         finally:
             self._stopped.set()

@@ -16,7 +16,7 @@ from browser import Screen
 from comity.node.client import ContextForm, StepAnswer, StepForm
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
@@ -110,7 +110,9 @@ async def issue(house: RunningHouse, place: Path, public: dict[str, str], **chan
     file = place / f"{public['public'][:12]}.pub.json"
     file.write_text(json.dumps(public))
     wish = replace(
-        Wish("operator/7f3a", "person", (OFFICER,), public=file, actions=("approve",), assets=("*/pooled",)),
+        CredentialOptions(
+            "operator/7f3a", "person", (OFFICER,), public=file, actions=("approve",), assets=("*/pooled",)
+        ),
         **changes,
     )
     record, _ = issued(hand_of(house.home), wish)

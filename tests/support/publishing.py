@@ -10,7 +10,7 @@ import comity
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
 from comity.steps.engines.connections import opened
-from comity.steps.engines.publishing import Published, publish, require_publishable
+from comity.steps.engines.publishing import PublishResult, publish, require_publishable
 from comity.steps.tables.formats import UnwritableError
 from warehouses import Warehouse
 
@@ -27,7 +27,7 @@ def pseudonyms(column: str) -> PermittedOutput:
     return PermittedOutput("out", "", "restrict", [], all_columns=True, obligations=terms, values=values)
 
 
-def written(warehouse: Warehouse, sql: str, permit=WHOLE, *, name: Any = "t", parts=None) -> Published:
+def written(warehouse: Warehouse, sql: str, permit=WHOLE, *, name: Any = "t", parts=None) -> PublishResult:
     """Do what a step does before and after its work."""
     table = warehouse.table(name) if isinstance(name, str) else comity.Table(name, warehouse.connection)
     with opened(table, "out") as target:

@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
-from comity.attestation.machines.carrying import Carrier, Collection
+from comity.attestation.machines.carrying import Carrier, PendingVoucher
 from comity.attestation.machines.records_for_ask import certificate_records
 from comity.attestation.machines.vouching import decline_of, stated, word_on
 from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
@@ -96,7 +96,7 @@ class Border:
         self.lower.tell(*said)
         return said
 
-    def fill(self, collection: Collection, now: int = START, down: Iterable[str] = ()) -> Collection:
+    def fill(self, collection: PendingVoucher, now: int = START, down: Iterable[str] = ()) -> PendingVoucher:
         for member in sorted(self.lower.members.keys() - set(down)):
             request = collection.request
             while request is not None and not collection.is_complete:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.core.batches import Brought
+from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
@@ -347,7 +347,7 @@ class Town:
 
     def answer(self, member: str, frame: bytes, sender: str) -> bytes | None:
         answer = self.at(member, lambda core: answer_peer(core, frame, sender))
-        if isinstance(answer, Brought):
+        if isinstance(answer, RequestWithRecords):
             brought = answer
             self.at(member, lambda core: core.admit(map(decode_record, brought.records)))
             if brought.answer is not None:

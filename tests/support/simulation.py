@@ -22,14 +22,14 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.tally import full_extents
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.requester_events import (
-    Declined,
     Event,
     IntentFiled,
     NewsArrived,
     SendAsk,
-    Settled,
+    StandingChanged,
     TimePassed,
     VoteArrived,
+    VoterAbstained,
     WakeAt,
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
@@ -149,7 +149,7 @@ class Simulation:
                 case SendAsk(ask, attached, members):
                     for member in members:
                         self._ask(name, member, ask, attached)
-                case Settled(intent, standing):
+                case StandingChanged(intent, standing):
                     self.settled[intent] = standing
                     self.note("settled", name, intent.hex(), standing)
                 case WakeAt(at):
@@ -169,7 +169,7 @@ class Simulation:
                         for answer in liar(self, organization, vote) if liar else [vote]:
                             self._vote(target, source, ask_id, answer)
                     case Decline():
-                        declined = Declined(target, effect.ask, effect.code, effect.missing)
+                        declined = VoterAbstained(target, effect.ask, effect.code, effect.missing)
                         self.note("declined", target, effect.code)
                         self.send(target, source, partial(self.request, source, declined), declined)
                     case _:
@@ -193,12 +193,12 @@ class Simulation:
         permits: dict[tuple[bytes, int], Permit] = {}
         refusals: dict[tuple[bytes, int], Refusal] = {}
         for organization in self.world.members.values():
-            for pursuit in organization.requester.pursuits():
-                if pursuit.permit is not None:
-                    permits[pursuit.intent.id, pursuit.permit.body.t] = pursuit.permit.body
-                    check_permit(pursuit.permit.body, organization.holdings)
-                if pursuit.refusal is not None:
-                    refusals[pursuit.intent.id, pursuit.refusal.body.t] = pursuit.refusal.body
+            for tracked in organization.requester.tracked_intents():
+                if tracked.permit is not None:
+                    permits[tracked.intent.id, tracked.permit.body.t] = tracked.permit.body
+                    check_permit(tracked.permit.body, organization.holdings)
+                if tracked.refusal is not None:
+                    refusals[tracked.intent.id, tracked.refusal.body.t] = tracked.refusal.body
         assert not set(permits) & set(refusals), "a permit and a refusal for one (intent, t)"
 
 

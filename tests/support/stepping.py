@@ -47,8 +47,8 @@ async def submit(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
 
 
 def settled(node: RunningNode, intent: bytes) -> bool:
-    pursuit = node.core.requester.pursuit(intent)
-    return pursuit is not None and pursuit.standing != "asking"
+    tracked = node.core.requester.tracked(intent)
+    return tracked is not None and tracked.standing != "asking"
 
 
 async def make(node: RunningNode, answer: StepAnswer, content: bytes, columns: tuple[str, ...] = ()) -> str:

@@ -17,9 +17,9 @@ COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_d
 
 
 def permit_of(world: World, intent: SignedRecord, *offered: SignedRecord) -> SignedRecord:
-    pursuit = world.decide(intent, offered)
-    assert pursuit.standing == "permitted", (pursuit.causes, pursuit.needs)
-    record: SignedRecord = pursuit.permit.record
+    tracked = world.decide(intent, offered)
+    assert tracked.standing == "permitted", (tracked.causes, tracked.needs)
+    record: SignedRecord = tracked.permit.record
     return record
 
 

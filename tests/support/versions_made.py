@@ -43,8 +43,8 @@ async def asked(
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        pursuit = node.core.requester.pursuit(intent)
-        return pursuit is not None and pursuit.standing != "asking"
+        tracked = node.core.requester.tracked(intent)
+        return tracked is not None and tracked.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
     return await node.service.call(lambda: decisions.answer(node.core, intent))

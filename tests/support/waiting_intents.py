@@ -30,8 +30,8 @@ class Waiting:
         made = (self.institute.intent("pooled", inputs=self.inputs, run=f"run-{n}") for n in range(count))
         self.intents = sorted(made, key=lambda record: record.id)
         for intent in self.intents:
-            pursuit = self.world.decide(intent, (self.institute.evidence(intent),), by=INSTITUTE)
-            assert pursuit.standing in ("deferred", "held")
+            tracked = self.world.decide(intent, (self.institute.evidence(intent),), by=INSTITUTE)
+            assert tracked.standing in ("deferred", "held")
         self.hear()
 
     def share(self, without: str) -> list[SignedRecord]:

@@ -25,7 +25,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.own_log import OwnLog
 from comity.node.core.service import Service
-from comity.node.core.witnessing import Witnessing
+from comity.node.core.witnessing import WitnessTask
 from comity.node.store.notes import KeptCheckpoint
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
@@ -144,7 +144,7 @@ class Member:
         self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,))
         self.core.admit([*world.common, *self.certificates])
         self.service = Service(self.core, Inline())
-        witnessing = Witnessing(self.service)
+        witnessing = WitnessTask(self.service)
         self.transport = Watched(self.coalition.network, self.peer.transport_key, self._answer)
         self.transport.member = self
         self.transport.set_peers([each.peer for each in self.coalition.members if each is not self])

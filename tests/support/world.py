@@ -19,13 +19,13 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
-    Declined,
     Effect,
     IntentFiled,
     SendAsk,
     StoreOwn,
     TimePassed,
     VoteArrived,
+    VoterAbstained,
     WakeAt,
 )
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, Voter
@@ -528,7 +528,7 @@ class World:
         down: Iterable[str] = (),
         by: str | None = None,
     ) -> Any:
-        """File an intent and carry all messages at once. Returns where it stands (a `Pursuit`)."""
+        """File an intent and carry all messages at once. Returns where it stands (a `TrackedIntent`)."""
         requester = self.members[by or intent.header.member].requester
         effects = requester.handle(now, IntentFiled(intent, tuple(offered)))
         self.carry(requester, effects, now, frozenset(down))
@@ -536,7 +536,7 @@ class World:
             # The silent are waited for, and then counted as silent.
             later = now + VOTES_WAIT_S
             self.carry(requester, requester.handle(later, TimePassed()), later, frozenset(down))
-        return requester.pursuit(intent.id)
+        return requester.tracked(intent.id)
 
     def carry(
         self, requester: Requester, effects: tuple[Effect, ...], now: float, down: frozenset[str]
@@ -557,7 +557,7 @@ class World:
                     if isinstance(answer, SendVote):
                         queue.extend(requester.handle(now, VoteArrived(answer.ask, answer.vote)))
                     elif isinstance(answer, Decline):
-                        declined = Declined(name, answer.ask, answer.code, answer.missing)
+                        declined = VoterAbstained(name, answer.ask, answer.code, answer.missing)
                         queue.extend(requester.handle(now, declined))
         return wakes
 

@@ -13,7 +13,7 @@ from comity.node.cli.authority.credential import RequestsOption, RowsOption
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
-from comity.node.cli.terminal.options import Here, Signer, argument, flag, number, option
+from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_rows
 from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
@@ -42,7 +42,7 @@ WaitOption = Annotated[
 ]
 
 
-def _client(at: Here) -> AgentClient:
+def _client(at: CommonOptions) -> AgentClient:
     from comity.node.client.agent_client import AgentClient
 
     return AgentClient(at.hand().reader())
@@ -53,7 +53,7 @@ def _name(subject: str, member: str) -> str:
 
 
 @command(app, "list", "comity agent list", "comity agent list --json")
-def list_agents(at: Here) -> None:
+def list_agents(at: CommonOptions) -> None:
     """List the agents of all coalitions: the delegator of each, and whether it may work."""
     own = at.hand().config().member
 
@@ -80,7 +80,7 @@ def _state(row: AgentCredential) -> str:
     app, "show", "comity agent show agent/a1", "comity agent show a1 --since 2026-01-31 --limit 500 --json"
 )
 def show_agent(
-    at: Here,
+    at: CommonOptions,
     name: NameArgument,
     since: Annotated[str, option("TIME", "Only requests from this time on, in UTC: 2026-01-31.")] = "",
     before: Annotated[
@@ -146,7 +146,7 @@ def _became(call: AgentCall) -> str:
     return call["outcome"] + (f", got {counted(call['rows'], 'row')}" if call["rows"] else "")
 
 
-def _credentials(at: Signer, name: str) -> list[AgentCredential]:
+def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     """The credentials of an own agent, or of all own agents, in the coalitions that are meant."""
     hand, client = at.hand(), _client(at)
     own = hand.config().member
@@ -165,7 +165,7 @@ def _credentials(at: Signer, name: str) -> list[AgentCredential]:
     ]
 
 
-def _owner(at: Signer, key: Path | None) -> Owner:
+def _owner(at: SigningOptions, key: Path | None) -> Owner:
     from comity.node.signing.agents import Owner
 
     return Owner(at.hand(), key, at.organization_key)
@@ -186,7 +186,7 @@ def _is_usable(row: AgentCredential) -> bool:
     "comity agent suspend agent/a1 --key me.pem",
 )
 def suspend(
-    at: Signer,
+    at: SigningOptions,
     name: NameArgument = "",
     every: Annotated[
         bool, flag("--all", "All agents of the organization; with --key, all below that key.")
@@ -223,7 +223,7 @@ def _add_continuing(verb: str, text: str, *examples: str) -> None:
     """Add `resume` or `narrow`. They have the same options."""
 
     def run(
-        at: Signer,
+        at: SigningOptions,
         name: NameArgument,
         key: KeyOption = None,
         read: Annotated[
@@ -273,7 +273,7 @@ _add_continuing(
 
 
 def _continue(
-    at: Signer, name: str, key: Path | None, wish: Narrowing, wait: int, *, is_suspended: bool
+    at: SigningOptions, name: str, key: Path | None, wish: Narrowing, wait: int, *, is_suspended: bool
 ) -> None:
     owner, rows = _owner(at, key), _credentials(at, name)
     states = ("suspended",) if is_suspended else ("in force", "not yet")
@@ -292,7 +292,7 @@ def _continue(
 
 
 def _publish(
-    at: Signer, did: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
+    at: SigningOptions, did: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
 ) -> None:
     """Publish records in their order, and say who has acknowledged those that take something back."""
     from comity.node.signing.agents import acknowledged

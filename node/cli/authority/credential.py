@@ -14,9 +14,9 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
     DaysOption,
-    Lister,
+    ListOptions,
     OutOption,
-    Signer,
+    SigningOptions,
     StrictOption,
     argument,
     flag,
@@ -124,7 +124,7 @@ PreviousOption = Annotated[
     " --read patients --asset 'drafts/**' --days 30 --under CREDENTIAL --key op.pem",
 )
 def issue(
-    at: Signer,
+    at: SigningOptions,
     subject: Annotated[
         str, option("NAME", "The subject's name, such as operator/7f3a. Do not use a person's real name.")
     ],
@@ -160,10 +160,10 @@ def issue(
     time. The credential is published through the local node, or written to a file with --out. A class, purpose or
     asset that nobody has published has no effect, and you are warned.
     """
-    from comity.node.signing.credentials import Wish, issued, wider_than_before
+    from comity.node.signing.credentials import CredentialOptions, issued, wider_than_before
 
     hand = at.hand().holding(under or previous)
-    wish = Wish(
+    wish = CredentialOptions(
         subject=subject,
         kind=kind,
         classes=tuple(authority_class),
@@ -240,7 +240,7 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
     "comity credential list --member clinic-south.example",
     in_each=True,
 )
-def list_credentials(at: Lister) -> None:
+def list_credentials(at: ListOptions) -> None:
     """List the credentials that the local node holds: the subject, what it may do, and whether it is in force.
 
     A credential is `replaced` if a newer one continues it. It stays usable until it ends or is revoked. A credential
@@ -284,7 +284,7 @@ def _state_of(row: CredentialEntry) -> str:
     "comity credential revoke CREDENTIAL --under DELEGATORS-CREDENTIAL --key op.pem",
 )
 def revoke(
-    at: Signer,
+    at: SigningOptions,
     credential: Annotated[
         str, argument("CREDENTIAL", "The credential, or the certificate of a node: its file, or its id.")
     ],
@@ -356,7 +356,7 @@ def revoke(
 
 
 def _counterparts(
-    hand: Hand, named: str, reason: str, at: Signer, *, signs: bool
+    hand: Hand, named: str, reason: str, at: SigningOptions, *, signs: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
     """List the records for the same holder and key in other coalitions. With `signs`, sign their revocations."""
     from comity.node.signing.counterparts import counterparts
@@ -391,7 +391,7 @@ def _reached(row: RevocationEntry) -> str:
 @command(
     app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
 )
-def list_revocations(at: Lister) -> None:
+def list_revocations(at: ListOptions) -> None:
     """List the revocations and suspensions. Each is effective once a quorum has acknowledged it.
 
     A member acknowledges a revocation by itself, when each of its nodes has it on disk.

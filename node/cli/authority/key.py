@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     JsonOption,
     NodeDaysOption,
     PassphraseOption,
-    Signer,
+    SigningOptions,
     argument,
     flag,
     option,
@@ -24,7 +24,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.maintenance.key_renewal import Renewed
+    from comity.node.maintenance.key_renewal import KeyRenewal
     from comity.node.signing.hand import Hand
 
 app = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
@@ -88,7 +88,7 @@ def key_new(
     "comity key show 'command:/usr/local/bin/kms-sign?public-key=/etc/comity/organization.pub.pem' --remember",
 )
 def key_show(
-    at: Here,
+    at: CommonOptions,
     key: Annotated[str, argument("KEY", "A pkcs11: or command: address, or the file of a key.")],
     remember: Annotated[
         bool, flag("--remember", "Try the address, and let the node directory remember it for this key.")
@@ -125,7 +125,7 @@ def key_show(
 
 @command(app, "renew", "comity key renew --organization-key FILE")
 def renew_keys(
-    at: Signer,
+    at: SigningOptions,
     again: Annotated[
         list[str] | None,
         option(
@@ -157,7 +157,7 @@ def renew_keys(
     "comity key lost officer/7f3a --new officer.pub.json",
     "comity key lost node --organization-key FILE",
 )
-def lost(at: Signer, whose: WhoseArgument, new: NewOption = None, days: NodeDaysOption = 365) -> None:
+def lost(at: SigningOptions, whose: WhoseArgument, new: NewOption = None, days: NodeDaysOption = 365) -> None:
     """Replace a lost key that nobody else has: revoke what certifies it, and give a new key the same authority.
 
     `node` gives the node a new key; the node does not have to run. Records that the old key signed stay valid.
@@ -175,7 +175,7 @@ def lost(at: Signer, whose: WhoseArgument, new: NewOption = None, days: NodeDays
     "comity key stolen node --organization-key FILE",
 )
 def stolen(
-    at: Signer,
+    at: SigningOptions,
     whose: WhoseArgument,
     new: NewOption = None,
     since: Annotated[
@@ -213,13 +213,13 @@ def _doubted(since: str) -> int:
     return doubted
 
 
-def _renew(at: Signer, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
+def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
     from comity.node.home.home import ORGANIZATION_KEY
     from comity.node.home.restores import confirming, read_restores, undone_by
-    from comity.node.maintenance.key_renewal import Taken, has_dropped_key, renew
+    from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
 
     hand = at.hand()
-    taken = Taken(since) if since is not None else None
+    taken = KeyTheft(since) if since is not None else None
     renewed = renew(hand, at.organization_key, days=days, again=again, taken=taken)
 
     def say(out: Console) -> None:
@@ -247,7 +247,7 @@ def _renew(at: Signer, *, days: int, since: int | None = None, again: Sequence[s
     show(renewed_value(renewed), at.as_json, say)
 
 
-def renewed_value(renewed: Renewed) -> dict[str, Any]:
+def renewed_value(renewed: KeyRenewal) -> dict[str, Any]:
     return {
         "new_key": renewed.new_key,
         "certificate": renewed.certificate.id.hex(),
@@ -265,7 +265,7 @@ def renewed_value(renewed: Renewed) -> dict[str, Any]:
     }
 
 
-def say_renewed(out: Console, hand: Hand, renewed: Renewed) -> None:
+def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
     for record in renewed.again:
         what = record.header.kind.replace("_", " ")
         out.print(f"  signed again: the {what} {record.header.name} {short(record.id.hex())}")
@@ -302,7 +302,7 @@ def say_renewed(out: Console, hand: Hand, renewed: Renewed) -> None:
         )
 
 
-def _replace(at: Signer, whose: str, new: Path | None, *, reason: str, since: int) -> None:
+def _replace(at: SigningOptions, whose: str, new: Path | None, *, reason: str, since: int) -> None:
     from comity.node.maintenance.lost_keys import replace_key
     from comity.node.signing.counterparts import hands_of
     from comity.node.signing.hand import credential_body

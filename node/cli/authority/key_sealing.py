@@ -17,7 +17,7 @@ from comity.node.cli.terminal.words import counted
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.steps.storage.files.sealing_in_place import Changed
+    from comity.steps.storage.files.sealing_in_place import SealingResult
 
 app = new_app()
 
@@ -83,7 +83,7 @@ def unseal(
     _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
 
 
-def _show(done: Changed, headline: str, *, as_json: bool) -> None:
+def _show(done: SealingResult, headline: str, *, as_json: bool) -> None:
     show_lines(asdict(done), as_json, headline, *(f"Left as it is: {each}" for each in done.problems))
     if done.problems:
         raise typer.Exit(NEGATIVE)

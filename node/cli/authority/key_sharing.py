@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument, flag, option, require_free
+from comity.node.cli.terminal.options import CommonOptions, argument, flag, option, require_free
 from comity.node.cli.terminal.output import show_lines, warn
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -20,7 +20,7 @@ app = new_app()
 
 @command(app, "share", "comity key share survival_study --out study.key")
 def share(
-    at: Here,
+    at: CommonOptions,
     purpose: Annotated[str, argument("PURPOSE", "The purpose for which the owners' pseudonyms must match.")],
     out: Annotated[Path, option("FILE", "The file for the other owners. Only you can read it.", "--out")],
     new: Annotated[
@@ -55,7 +55,7 @@ def share(
 
 @command(app, "take", "comity key take study.key")
 def take(
-    at: Here,
+    at: CommonOptions,
     file: Annotated[Path, argument("FILE", "The file that `comity key share` of another owner wrote.")],
     new: Annotated[bool, flag("--new", "Replace the key that you have for its purpose.")] = False,
 ) -> None:

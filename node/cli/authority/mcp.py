@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, PassphraseOption, option
+from comity.node.cli.terminal.options import CommonOptions, PassphraseOption, option
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ VARIABLES_BYTES_MAX: Final = 65_536
 
 @command(app, "mcp", "comity mcp --key agent.pem")
 def mcp(
-    at: Here,
+    at: CommonOptions,
     key: Annotated[Path, option("FILE", "The agent's own private key.", "--key")],
     passphrase_file: PassphraseOption = None,
 ) -> None:

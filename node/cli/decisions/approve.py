@@ -11,7 +11,7 @@ from comity.node.cli.decisions.intent_words import say_intent
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     IntentArgument,
     OutOption,
     PassphraseOption,
@@ -45,7 +45,7 @@ HoursOption = Annotated[
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --withdraw",
 )
 def approve(
-    at: Here,
+    at: CommonOptions,
     intent: IntentArgument,
     key: PersonKeyOption,
     credential: PersonCredentialOption,

@@ -11,8 +11,8 @@ from comity.node.cli.decisions.intent_words import say_intent
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     DaysOption,
-    Here,
     OutOption,
     PassphraseOption,
     PersonCredentialOption,
@@ -27,7 +27,7 @@ from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.code import Chosen, Piece, Signing
+    from comity.node.signing.code import AssetSource, CodeSelection, StatementOptions
     from comity.node.signing.hand import Hand
 
 app = new_app("code", "Review code, sign as its author, and show who did.")
@@ -68,7 +68,7 @@ YesOption = Annotated[bool, flag("--yes", "Sign without asking. Needed if there 
     "comity code review '*' --forge-author ann --forge-reviewer bo --revision SHA --key ci.pem --credential CI --yes",
 )
 def review(
-    at: Here,
+    at: CommonOptions,
     names: NamesArgument,
     key: PersonKeyOption,
     credential: PersonCredentialOption,
@@ -101,16 +101,16 @@ def review(
 
     If a request waits with other code than the checkout has, the command says so before it asks.
     """
-    from comity.node.signing.code import Chosen, Signing, forge_word
+    from comity.node.signing.code import CodeSelection, StatementOptions, forge_word
 
     forge = forge_word(forge_author or [], forge_reviewer or [], revision)
-    signing = Signing("reviewed", key, credential, days, tuple(author or ()), forge, out)
-    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or [], words), signing, yes=yes)
+    signing = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
+    _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
 
 
 @command(app, "author", "comity code author letters --key agent.pem --credential CREDENTIAL --yes")
 def author(
-    at: Here,
+    at: CommonOptions,
     names: NamesArgument,
     key: PersonKeyOption,
     credential: PersonCredentialOption,
@@ -127,13 +127,15 @@ def author(
     Code counts as an agent's unless a person of its organization has signed as its author, and no agent has. An author
     cannot review that code.
     """
-    from comity.node.signing.code import Chosen, Signing
+    from comity.node.signing.code import CodeSelection, StatementOptions
 
-    signing = Signing("authored", key, credential, days, out=out)
-    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or [], words), signing, yes=yes)
+    signing = StatementOptions("authored", key, credential, days, out=out)
+    _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
 
 
-def _sign(at: Here, hand: Hand, chosen: Chosen, signing: Signing, *, yes: bool) -> None:
+def _sign(
+    at: CommonOptions, hand: Hand, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
+) -> None:
     from comity.node.signing.code import plan_of, sign
 
     plan = plan_of(hand, chosen, signing)
@@ -171,7 +173,7 @@ def _sign(at: Here, hand: Hand, chosen: Chosen, signing: Signing, *, yes: bool) 
 
 @command(app, "show", "comity code show letters", "comity code show INTENT --json")
 def show_code(
-    at: Here,
+    at: CommonOptions,
     names: NamesArgument,
     checkout: CheckoutOption = Path(),
     file: FilesOption = None,
@@ -181,13 +183,13 @@ def show_code(
 
     Without a node, the command shows only the digests and the files of the checkout.
     """
-    from comity.node.signing.code import Chosen, pieces_shown
+    from comity.node.signing.code import CodeSelection, pieces_shown
 
-    pieces = pieces_shown(at.hand(), Chosen(names, checkout, file or [], words))
+    pieces = pieces_shown(at.hand(), CodeSelection(names, checkout, file or [], words))
     show([each.look for each in pieces], at.as_json, lambda out: _say(out, pieces))
 
 
-def _say(out: Console, pieces: list[Piece]) -> None:
+def _say(out: Console, pieces: list[AssetSource]) -> None:
     if pieces and pieces[0].asked is not None:
         say_intent(out, pieces[0].asked)
     for piece in pieces:
@@ -220,7 +222,7 @@ def _say(out: Console, pieces: list[Piece]) -> None:
 
 
 @command(app, "list", "comity code list", "comity code list --json", in_each=True)
-def list_code(at: Here) -> None:
+def list_code(at: CommonOptions) -> None:
     """List the newest 1,000 statements about authors and reviews of code.
 
     The state `in force` holds for the statement itself. `comity code show` says whether it counts for an asset.
@@ -242,7 +244,7 @@ def list_code(at: Here) -> None:
 
 @command(app, "withdraw", "comity code withdraw RECORD --key me.pem --credential CREDENTIAL")
 def withdraw(
-    at: Here,
+    at: CommonOptions,
     record: Annotated[str, argument("RECORD", "The statement, as `comity code list` names it.")],
     key: PersonKeyOption,
     credential: PersonCredentialOption,

@@ -12,7 +12,7 @@ from comity.node.cli.decisions.intent_words import ID_DIGITS, RUN_DIGITS, slots_
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import assets_wanted, page_of, show_list
-from comity.node.cli.terminal.options import Here, Lister, argument, flag
+from comity.node.cli.terminal.options import CommonOptions, ListOptions, argument, flag
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import minute
@@ -27,7 +27,7 @@ app = new_app("decision", "List and show permits and refusals, with every vote."
     "comity decision list --asset 'reports/**' --person operator/me",
     in_each=True,
 )
-def list_decisions(at: Lister) -> None:
+def list_decisions(at: ListOptions) -> None:
     """List the newest permits and refusals that the local node holds.
 
     A partner's decision reaches this node together with its output, if that output is read here. Other decisions of
@@ -69,7 +69,7 @@ def list_decisions(at: Lister) -> None:
     "comity decision show VOTE --working --json",
 )
 def show_decision(
-    at: Here,
+    at: CommonOptions,
     named: Annotated[
         str, argument("DECISION", "The id of the decision or of its intent, or at least its first 6 digits.")
     ],

@@ -21,11 +21,11 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import assets_wanted, page_of, show_listed
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     DraftPoliciesOption,
     DraftTaxonomyOption,
-    Here,
     IntentArgument,
-    Lister,
+    ListOptions,
     RunCredentialOption,
     TicketOption,
     number,
@@ -37,7 +37,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.asking import StepWords
+    from comity.node.signing.asking import StepOptions
     from comity.node.signing.hand import Hand
 
 
@@ -91,7 +91,7 @@ IsolatesOption = Annotated[
     "comity intent explain --asset partner_export --input patients --policy site/policy.toml",
 )
 def explain(
-    at: Here,
+    at: CommonOptions,
     step: Annotated[
         Path | None,
         option("FILE", "The step as JSON, as a code location submits it. Other options add to it."),
@@ -123,11 +123,11 @@ def explain(
     With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
     that were not written yet are then assumed, with the classes that these policies give them.
     """
-    from comity.node.signing.asking import StepWords, step_form
+    from comity.node.signing.asking import StepOptions, step_form
     from comity.node.signing.known_names import wanted_purpose_warnings
 
     hand = at.hand()
-    words = StepWords(
+    words = StepOptions(
         assets=tuple(asset or ()),
         partition=partition,
         columns=tuple(column or ()),
@@ -160,7 +160,7 @@ def explain(
         raise typer.Exit(NEGATIVE)
 
 
-def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
+def _misnamed(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
     """Name the nearest asset of the policies, because the name of an asset that none of them covers may be misspelled.
 
     Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
@@ -184,7 +184,7 @@ def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only
 @command(
     app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
 )
-def list_intents(at: Lister) -> None:
+def list_intents(at: ListOptions) -> None:
     """List the newest intents of this node and its partners.
 
     A partner's intent is [bold]seen[/bold] until a decision on it reaches this node. Until then the list shows how
@@ -210,7 +210,7 @@ def list_intents(at: Lister) -> None:
 
 
 @command(app, "show", "comity intent show INTENT")
-def show_intent(at: Here, intent: IntentArgument) -> None:
+def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
     """Show one intent: its request, state, votes and needs."""
     hand = at.hand()
     value = hand.reader().intent(hand.id_of(intent, "intent"))
@@ -218,7 +218,7 @@ def show_intent(at: Here, intent: IntentArgument) -> None:
 
 
 @command(app, "withdraw", "comity intent withdraw INTENT")
-def withdraw(at: Here, intent: IntentArgument) -> None:
+def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     """Withdraw an undecided intent of the local node.
 
     Nobody is asked for votes or approvals any more, here or at the partners, and existing approvals no longer have an

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     ForceOption,
-    Here,
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
@@ -35,7 +35,7 @@ app = new_app()
     " --out t.bin",
 )
 def ticket(
-    at: Here,
+    at: CommonOptions,
     key: PersonKeyOption,
     credential: PersonCredentialOption,
     job: Annotated[str, option("NAME", "The job of the run.")],

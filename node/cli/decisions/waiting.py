@@ -6,14 +6,14 @@ from comity.node.cli.decisions.intent_words import say_waiting
 from comity.node.cli.membership.coalition_proposals import say_proposals
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_list
-from comity.node.cli.terminal.options import Lister
+from comity.node.cli.terminal.options import ListOptions
 from comity.node.cli.terminal.output import Console
 
 app = new_app()
 
 
 @command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
-def waiting(at: Lister) -> None:
+def waiting(at: ListOptions) -> None:
     """List the intents that wait, and what each of them needs.
 
     The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for

@@ -34,7 +34,7 @@ from comity.node.cli.decisions.why_verdicts import (
     verdict_on_asset,
 )
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument, flag, option
+from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import short, slot_of, statement_said, term, when
 from comity.node.client.problems import first_of
@@ -86,7 +86,7 @@ _OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
     "comity why --subject 4711",
 )
 def why(
-    at: Here,
+    at: CommonOptions,
     what: Annotated[
         str,
         argument(
@@ -144,13 +144,13 @@ def why(
         )
 
 
-def _about_subject(at: Here, subject: str, what: str) -> None:
+def _about_subject(at: CommonOptions, subject: str, what: str) -> None:
     from comity.node.cli.decisions.why_subject import about_subject
 
     about_subject(at, subject, what)
 
 
-def _ask(at: Here, what: str, column: str) -> Reasons:
+def _ask(at: CommonOptions, what: str, column: str) -> Reasons:
     found = at.hand().reader().why(what, column)
     if column and not found["column"]:
         raise ConfigError(
@@ -159,7 +159,7 @@ def _ask(at: Here, what: str, column: str) -> Reasons:
     return found
 
 
-def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full: bool) -> None:
+def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool) -> None:
     """Print one answer for all coalitions of the node, and then the part of each."""
     from comity.node.cli.terminal.each_coalition import run_in_each
     from comity.node.client import NotFoundError

@@ -8,7 +8,7 @@ from typing import Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import counted, short, slot_of, when
 from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
@@ -32,7 +32,7 @@ _PROBLEMS: Final = {
 }
 
 
-def about_subject(at: Here, subject: str, what: str) -> None:
+def about_subject(at: CommonOptions, subject: str, what: str) -> None:
     """List the versions that hold a decision about a subject. `what` is an asset, a partition of one, or empty.
 
     Raises:

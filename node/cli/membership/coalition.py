@@ -24,12 +24,12 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     DraftFileOption,
     ForceOption,
-    Here,
     JsonOption,
     NodeDaysOption,
-    Signer,
+    SigningOptions,
     argument,
     flag,
     number,
@@ -73,7 +73,7 @@ PolicyFiles = Annotated[
     "comity coalition sign coalition.toml --home OTHER-HOME",
 )
 def new(
-    at: Signer,
+    at: SigningOptions,
     name: Annotated[str, option("NAME", "A name for people. It does not identify the coalition.")],
     card: CardsOption,
     taxonomy: Annotated[
@@ -146,7 +146,7 @@ def new(
     "comity coalition sign next.toml --undo",
 )
 def sign(
-    at: Signer,
+    at: SigningOptions,
     file: Annotated[
         Path | None,
         argument(
@@ -201,7 +201,7 @@ def sign(
     in_each=True,
 )
 def show_file(
-    at: Here,
+    at: CommonOptions,
     file: FileArgument = None,
     full: Annotated[bool, flag("--full", "Print the text of the rules, too.")] = False,
 ) -> None:
@@ -250,7 +250,7 @@ def show_file(
     "comity coalition join coalition.toml --fingerprint FINGERPRINT",
 )
 def join(
-    at: Signer,
+    at: SigningOptions,
     file: Annotated[
         Path,
         argument("CODE|FILE", "The code of an invitation, or the coalition file, signed by all members."),
@@ -294,7 +294,7 @@ def join(
         _join_file(at, file, fingerprint)
 
 
-def _join_file(at: Here, file: Path, fingerprint: str | None) -> None:
+def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
     from comity.node.coalition.view import standing_of
     from comity.node.maintenance.joining import join_coalition
 
@@ -422,7 +422,7 @@ def merge(
     app, "roots", "comity coalition roots --home HOME", "comity coalition roots --epoch 0 --out roots-0.toml"
 )
 def roots(
-    at: Here,
+    at: CommonOptions,
     file: FileArgument = None,
     epoch: Annotated[
         int | None,
@@ -475,7 +475,7 @@ def roots(
 
 
 @command(app, "list", "comity coalition list", "comity coalition list --json")
-def list_coalitions(at: Here) -> None:
+def list_coalitions(at: CommonOptions) -> None:
     """List the coalitions of this node, with their members. The node does not have to run.
 
     Other commands take a name or an id of this list with --coalition.

@@ -11,10 +11,10 @@ from comity.node.cli.membership.coalition_words import say_drafted
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     DraftFileOption,
     ForceOption,
-    Here,
-    Signer,
+    SigningOptions,
     argument,
     flag,
     option,
@@ -33,7 +33,7 @@ app = new_app()
 
 
 def _draft(
-    at: Signer,
+    at: SigningOptions,
     hand: Hand,
     out: Path,
     draft: Callable[[CoalitionFile, Author, int], CoalitionFile],
@@ -85,7 +85,7 @@ def _draft(
     "comity coalition propose next.toml",
 )
 def admit(
-    at: Signer,
+    at: SigningOptions,
     card: Annotated[list[Path], argument("CARD", "The public card of a new member. May be repeated.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
@@ -129,7 +129,7 @@ def admit(
     "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
 )
 def upgrade(
-    at: Signer,
+    at: SigningOptions,
     ballots: Annotated[
         bool,
         flag(
@@ -187,7 +187,7 @@ def upgrade(
     " --drop HOME/keys/organization.pub.json",
 )
 def rekey(
-    at: Signer,
+    at: SigningOptions,
     add: Annotated[
         list[str] | None,
         option(
@@ -262,7 +262,7 @@ def rekey(
     "comity coalition propose next.toml --reason partner_silent",
 )
 def dismiss(
-    at: Signer,
+    at: SigningOptions,
     member: Annotated[str, argument("MEMBER", "The member that leaves, by its domain.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
@@ -283,7 +283,7 @@ def dismiss(
     "comity coalition leave --coalition study --at-once",
 )
 def leave(
-    at: Signer,
+    at: SigningOptions,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
     at_once: Annotated[
@@ -305,7 +305,7 @@ def leave(
     _leave(at, at.hand().config().member, out, force=force)
 
 
-def _leave_at_once(at: Here) -> None:
+def _leave_at_once(at: CommonOptions) -> None:
     """Note in the home that the organization takes no part in a coalition any more. A running node reads the note.
 
     Raises:
@@ -331,7 +331,7 @@ def _leave_at_once(at: Here) -> None:
     )
 
 
-def _leave(at: Signer, member: str, out: Path, *, force: bool) -> None:
+def _leave(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.next_epoch_drafts import draft_successor
 
@@ -361,7 +361,7 @@ def _leave(at: Signer, member: str, out: Path, *, force: bool) -> None:
     "comity coalition sign coalition.toml --home OTHER-HOME",
 )
 def succeed(
-    at: Signer,
+    at: SigningOptions,
     old: Annotated[Path, argument("FILE", "The coalition file of the old coalition.")],
     card: Annotated[
         list[Path],

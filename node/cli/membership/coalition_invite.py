@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import JsonOption, Signer, argument, number, option
+from comity.node.cli.terminal.options import JsonOption, SigningOptions, argument, number, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -87,7 +87,7 @@ FingerprintOption = Annotated[
     "comity coalition invite --coalition study --expect-key HEX --json",
 )
 def invite(
-    at: Signer,
+    at: SigningOptions,
     name: Annotated[str, option("NAME", "Found a new coalition with this name.")] = "",
     asset: AssetsOption = None,
     purpose: PurposeOption = "",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
-from comity.node.cli.terminal.options import Here, argument, number, option
+from comity.node.cli.terminal.options import CommonOptions, argument, number, option
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, when
 from comity.node.clock import DAY_S
@@ -46,7 +46,7 @@ ProposalArgument = Annotated[
     "comity coalition propose next.toml --days 7 --reason partner_silent",
 )
 def propose(
-    at: Here,
+    at: CommonOptions,
     file: Annotated[Path, argument("FILE", "The coalition file with the draft.")],
     days: Annotated[
         int | None,
@@ -199,7 +199,7 @@ def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = ""
     "comity coalition proposals --json",
     in_each=True,
 )
-def proposals(at: Here) -> None:
+def proposals(at: CommonOptions) -> None:
     """List the proposed configuration versions (epochs), with their signatures, declines and deadlines.
 
     The node keeps a coalition file for each of them in the folder `proposals` of its node directory. Look at it with
@@ -227,7 +227,7 @@ def proposals(at: Here) -> None:
     "withdraw",
     "comity coalition withdraw 3f9c21 --reason not_needed",
 )
-def withdraw(at: Here, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
+def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
     """Withdraw a proposal of this organization, or decline one of another member.
 
     A withdrawn proposal does not come into force, unless the nodes have begun their ballot on it. A declined proposal

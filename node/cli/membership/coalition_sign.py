@@ -25,7 +25,7 @@ from comity.node.cli.membership.epoch_effects import consequences
 from comity.node.cli.membership.invitation_steps import expected_digits, key_line
 from comity.node.cli.terminal.errors import NEGATIVE, naming, require_yes
 from comity.node.cli.terminal.invocation import running
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import when
 from comity.node.client import NodeError
@@ -52,7 +52,9 @@ FILE_WAIT_S: Final = 30.0
 LOOK_EVERY_S: Final = 0.1
 
 
-def sign_named(at: Signer, named: Path, days: int, out: Path | None, expect_key: str, *, yes: bool) -> None:
+def sign_named(
+    at: SigningOptions, named: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
+) -> None:
     """Sign a coalition file, or an open proposal that is named by its id or by the organization that it admits."""
     is_name = not named.exists() and named.suffix != ".toml" and len(named.parts) == 1
     file, newcomer = _proposal(at, named.name.lower()) if is_name else (named, "")
@@ -78,7 +80,7 @@ def _keys_of(file: CoalitionFile, member: str) -> list[PublicKey]:
     return [key for each in members if each.id == member for key in each.keys]
 
 
-def _proposal(at: Signer, name: str) -> tuple[Path, str]:
+def _proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     """The file of an open proposal in any coalition of the node, and the newcomer if `name` is its domain.
 
     Raises:
@@ -125,7 +127,7 @@ def _newcomers(proposal: EpochProposal) -> set[str]:
 
 
 def sign_file(
-    at: Signer, file: Path, days: int, out: Path | None, *, yes: bool, question: str = "Sign this?"
+    at: SigningOptions, file: Path, days: int, out: Path | None, *, yes: bool, question: str = "Sign this?"
 ) -> None:
     hand = at.hand()
     require_kept(hand, file)
@@ -233,7 +235,7 @@ def _say_draft(
     console.print("")
 
 
-def renew_certificates(at: Signer, days: int) -> None:
+def renew_certificates(at: SigningOptions, days: int) -> None:
     """Certify the node again in each coalition in which its certificate ends within 30 days."""
     hand = at.hand()
     if at.coalition or not hand.home.has_several:
@@ -307,7 +309,7 @@ def _renew(hand: Hand, signed: CoalitionFile) -> dict[str, Any]:
     return {"renewed": signed.records != held.records, "until": until}
 
 
-def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:
+def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
     """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
     hand = at.hand()
     member = hand.config().member

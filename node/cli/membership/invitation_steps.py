@@ -14,7 +14,7 @@ import typer
 from comity.attestation.bundles.roots import FINGERPRINT_DIGITS_MIN
 from comity.node.cli.terminal.errors import described
 from comity.node.cli.terminal.invocation import running
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_json
 from comity.node.cli.terminal.words import when
 from comity.node.client.node_errors import NodeNotRunningError
@@ -24,22 +24,22 @@ from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
 from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
 from comity.node.home.address import is_local
-from comity.node.maintenance.joining import Joined, join_coalition
+from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
 from comity.node.messages.escaping import word
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
 
 
-def tell(at: Signer, *lines: str) -> None:
+def tell(at: SigningOptions, *lines: str) -> None:
     """Print lines, unless a program reads the output."""
     if not at.as_json:
         Console().print(*lines)
 
 
-def expected_digits(at: Signer, given: str) -> str:
+def expected_digits(at: SigningOptions, given: str) -> str:
     """The digits of `--expect-key`; empty if the person at the terminal compares the keys.
 
     Raises:
@@ -63,7 +63,7 @@ def key_line(member: str, key: PublicKey) -> str:
     return f"  {key.value.hex(' ', -2)}  {member}"
 
 
-def require_compared(at: Signer, own: Card, other: Card, expected: str, question: str) -> None:
+def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
     """Show both keys, and go on only if the other side's is the expected one, or the person says so.
 
     Raises:
@@ -84,7 +84,7 @@ def require_compared(at: Signer, own: Card, other: Card, expected: str, question
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
 
 
-def expected_fingerprint(at: Signer, given: str | None, expect_key: str) -> bytes | None:
+def expected_fingerprint(at: SigningOptions, given: str | None, expect_key: str) -> bytes | None:
     """The value of `--fingerprint`; None if the person at the terminal compares the founders' fingerprint.
 
     Raises:
@@ -108,7 +108,7 @@ def expected_fingerprint(at: Signer, given: str | None, expect_key: str) -> byte
     return bytes.fromhex(digits)
 
 
-def show_founders(at: Signer, members: Sequence[Member]) -> bytes:
+def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
     """Show the founders and their fingerprint, and return the fingerprint."""
     fingerprint = founders_fingerprint(members)
     tell(
@@ -168,14 +168,14 @@ def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence
     return classes
 
 
-def take(hand: Hand, file: CoalitionFile) -> Joined:
+def take(hand: Hand, file: CoalitionFile) -> JoinResult:
     """Join with a file, as `comity coalition join FILE` does."""
     with TemporaryDirectory(dir=hand.home.invitations) as folder:
         write_coalition(path := Path(folder) / "coalition.toml", file)
         return join_coalition(hand, path, None)
 
 
-def finish(at: Signer, hand: Hand, joined: Joined, automation: str) -> None:
+def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) -> None:
     """Say that the organization has joined, and offer the credential for automation."""
     file, member = joined.file, hand.config().member
     hand = hand.within(file.coalition)
@@ -221,8 +221,8 @@ def finish(at: Signer, hand: Hand, joined: Joined, automation: str) -> None:
         print_json(value)
 
 
-def _issue(at: Signer, hand: Hand, authority_class: str) -> str:
-    wish = Wish(AUTOMATION, "automation", (authority_class,), node_key=True)
+def _issue(at: SigningOptions, hand: Hand, authority_class: str) -> str:
+    wish = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
     record, body = issued(hand, wish, organization_key=at.organization_key)
     try:
         hand.await_start()

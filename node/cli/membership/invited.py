@@ -21,9 +21,9 @@ from comity.gossip.transport import Fault
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_words import RULE_WARNINGS_MAX, say_governance, say_warnings
 from comity.node.cli.membership.epoch_effects import newly_shared
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, warn
-from comity.node.cli.terminal.progress import Work, work
+from comity.node.cli.terminal.progress import ProgressLine, work
 from comity.node.cli.terminal.words import when
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card
@@ -63,7 +63,7 @@ _NEW: Final = "ask the inviter for a new code"
 
 
 def join_by_code(
-    at: Signer, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
+    at: SigningOptions, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> None:
     """Get the draft, show it, sign it, and wait for the file in which it is in force."""
     code, hand = parse_code(text), at.hand()
@@ -154,7 +154,7 @@ def _sign(
     return Signed(draft.id, _signed(request, file, author, own))
 
 
-def _shown_fingerprint(at: Signer, founders: Founders, own: Card) -> bytes:
+def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> bytes:
     """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
     if own.entry().member() not in founders.members:
         raise ConfigError(
@@ -236,7 +236,7 @@ def _say_offer(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRe
 class _Visit:
     """The requests to the inviter's node. After its first answer, the command waits for a node that is away."""
 
-    at: Signer
+    at: SigningOptions
     hand: Hand
     code: Code
     has_answered: bool = False
@@ -253,9 +253,9 @@ class _Visit:
     def end(self, request: Request) -> None:
         """Tell the inviter the end, if its node answers. Otherwise the invitation expires there."""
         with suppress(Refused, ConfigError):
-            trio.run(replace(self, has_answered=False)._until, "", request, Work("", None))  # noqa: SLF001  a copy
+            trio.run(replace(self, has_answered=False)._until, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
 
-    async def _until(self, stage: str, request: Request, shown: Work) -> Answer:
+    async def _until(self, stage: str, request: Request, shown: ProgressLine) -> Answer:
         from comity.gossip.libp2p_guests import visit
 
         code, began = self.code, trio.current_time()

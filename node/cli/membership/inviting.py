@@ -24,7 +24,7 @@ from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_proposals import DAYS, hand_in, require_open
 from comity.node.cli.membership.epoch_effects import consequences
 from comity.node.cli.terminal.invocation import running
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import print_json, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import when
@@ -112,7 +112,7 @@ class Founding:
             del files[TAXONOMY_FILE]
         return cls(name, classes, sources, {} if policies else files)
 
-    def say_terms(self, at: Signer, members: int, guesses: list[str]) -> None:
+    def say_terms(self, at: SigningOptions, members: int, guesses: list[str]) -> None:
         """Print the terms of all tables, before anybody gets a code."""
         tables = [terms for source in self.policies for terms in source.policy.tables]
         for terms in tables:
@@ -173,7 +173,7 @@ def _open_code(
 
 
 def run_invitation(
-    at: Signer, founding: Founding | None, minutes: int, expect_key: str, automation: str
+    at: SigningOptions, founding: Founding | None, minutes: int, expect_key: str, automation: str
 ) -> None:
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
     hand, expected = at.hand(), steps.expected_digits(at, expect_key)
@@ -209,7 +209,12 @@ def run_invitation(
 
 
 def invite_founders(
-    at: Signer, founding: Founding, names: list[str], minutes: int, expected: bytes | None, automation: str
+    at: SigningOptions,
+    founding: Founding,
+    names: list[str],
+    minutes: int,
+    expected: bytes | None,
+    automation: str,
 ) -> None:
     """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
     hand = at.hand()
@@ -260,7 +265,7 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
     steps.classes_for(hand.config().member, founding.taxonomy, automation)
 
 
-def _gathered(at: Signer, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
+def _gathered(at: SigningOptions, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
     """Wait for the card of each newcomer.
 
     Raises:
@@ -286,7 +291,7 @@ def _announce(codes: dict[str, _OpenCode], founders: Founders) -> None:
 
 
 def _replies(
-    at: Signer, codes: dict[str, _OpenCode], until: int, members: tuple[Member, ...]
+    at: SigningOptions, codes: dict[str, _OpenCode], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, Request]]:
     """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
     awaited = {name: opened.folder for name, opened in codes.items()}
@@ -297,7 +302,7 @@ def _replies(
         yield name, request
 
 
-def _admitting(at: Signer, hand: Hand) -> Hand:
+def _admitting(at: SigningOptions, hand: Hand) -> Hand:
     """The coalition that the newcomer is to enter: the named one, or the only one with partners.
 
     Raises:
@@ -357,13 +362,13 @@ def _card_of(hand: Hand, author: Author, held: CoalitionFile | None) -> Card:
     return steps.own_card(hand, key, card.addresses)
 
 
-def _stage(at: Signer, value: dict[str, Any], *lines: str) -> None:
+def _stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
     if at.as_json:
         print_json(value)
     steps.tell(at, *lines)
 
 
-def _say_code(at: Signer, code: Code, own: Card, via: str) -> None:
+def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
     text, key = format_code(code), own.organization_key
     _stage(
         at,
@@ -378,7 +383,7 @@ def _say_code(at: Signer, code: Code, own: Card, via: str) -> None:
     _warn_if_local(code)
 
 
-def _say_codes(at: Signer, codes: dict[str, _OpenCode]) -> None:
+def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
     texts = {name: format_code(opened.code) for name, opened in codes.items()}
     first = next(iter(codes.values())).code
     _stage(
@@ -392,7 +397,7 @@ def _say_codes(at: Signer, codes: dict[str, _OpenCode]) -> None:
     _warn_if_local(first)
 
 
-def _say_draft(at: Signer, hand: Hand, file: CoalitionFile, receiver: str) -> None:
+def _say_draft(at: SigningOptions, hand: Hand, file: CoalitionFile, receiver: str) -> None:
     notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
     steps.tell(at, *notes, f"{receiver} now gets the members and the rules.")
     warn(notes if at.as_json else [], strict=False)
@@ -404,7 +409,9 @@ def _warn_if_local(code: Code) -> None:
         warn([f"the code works only on this machine. {cure}"], strict=False)
 
 
-def _awaited(at: Signer, folders: dict[str, Folder], until: int, *, to_sign: bool) -> tuple[str, Request]:
+def _awaited(
+    at: SigningOptions, folders: dict[str, Folder], until: int, *, to_sign: bool
+) -> tuple[str, Request]:
     """Wait until the node has noted a request of one of some newcomers. The node may restart meanwhile.
 
     Raises:
@@ -470,7 +477,7 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
     return file
 
 
-def _propose(at: Signer, hand: Hand, file: CoalitionFile, newcomer: str) -> None:
+def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str) -> None:
     require_open(hand, file, "propose")
     _require_no_proposal(hand)
     keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
 
 app = new_app("config", "Check the settings of a node.")
 
 
 @command(app, "check", "comity config check", "comity config check --home HOME")
-def check(at: Here) -> None:
+def check(at: CommonOptions) -> None:
     """Check the files that a node needs to start: settings, keys, tokens, card and coalition file.
 
     Nothing is started. An error names file, line and key, and the nearest valid name. If the settings name a login

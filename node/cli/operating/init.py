@@ -15,7 +15,7 @@ from comity.node.cli.operating.node import PartnersAddressOption
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     NewOrganizationKeyOption,
     PassphraseOption,
     argument,
@@ -48,7 +48,7 @@ PORTS: Final = range(14_000, 20_000)
     "comity init clinic-north.example --organization-key 'pkcs11:token=comity?module-path=/usr/lib/vendor.so'",
 )
 def init(
-    at: Here,
+    at: CommonOptions,
     member: Annotated[
         str | None,
         argument("DOMAIN", "Your organization, as its domain. Without it the command asks."),
@@ -118,7 +118,7 @@ def init(
     show(value, at.as_json, lambda out: _say_made(out, value, home, key))
 
 
-def _asked(at: Here) -> str:
+def _asked(at: CommonOptions) -> str:
     """Ask for the organization's name.
 
     Raises:

@@ -15,7 +15,7 @@ import typer
 from comity import __version__
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     JsonOption,
     NewHomeArgument,
     NewOrganizationKeyOption,
@@ -167,7 +167,7 @@ def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
     "comity node start --home HOME --json --log-file node.log",
 )
 def start(
-    at: Here,
+    at: CommonOptions,
     log_file: Annotated[
         Path | None,
         option(
@@ -237,7 +237,7 @@ def start(
 
 
 @command(app, "stop", "comity node stop", "comity node stop --home HOME --json")
-def stop(at: Here) -> None:
+def stop(at: CommonOptions) -> None:
     """Stop the node, and wait until it has ended. If no node runs, the command says so and succeeds.
 
     The node closes its connections, and closes its store after the current commit.

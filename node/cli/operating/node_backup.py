@@ -11,8 +11,8 @@ from comity.node.cli.authority.key import renewed_value, say_renewed
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     ForceOption,
-    Here,
     HomeOption,
     JsonOption,
     NewHomeArgument,
@@ -45,7 +45,7 @@ MIB: Final = 1_048_576
     "comity node backup --force /backups/comity.backup",
 )
 def backup(
-    at: Here,
+    at: CommonOptions,
     file: Annotated[Path, argument("FILE", "The backup file to write.")],
     force: ForceOption = False,
     new_secret: Annotated[

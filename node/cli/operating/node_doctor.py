@@ -11,7 +11,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import Verbatim, local_home
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
 from comity.node.clock import SystemClock
 
@@ -24,7 +24,7 @@ _MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "WRONG    "
 
 
 @command(app, "doctor", "comity node doctor", "comity node doctor --home HOME --json")
-def doctor(at: Here) -> None:
+def doctor(at: CommonOptions) -> None:
     """Find problems of a node and its directory, and print the command that fixes each. Nothing is changed.
 
     The command works whether the node runs or not. If it does not run, the checks that need it are reported as not

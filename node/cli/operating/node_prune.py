@@ -10,7 +10,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.options import Here, flag, number, option
+from comity.node.cli.terminal.options import CommonOptions, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, when
@@ -34,7 +34,7 @@ ASSETS_SHOWN: Final = 5
     "comity node prune --snapshots lake/export --asset partner_export",
 )
 def prune(
-    at: Here,
+    at: CommonOptions,
     older_than: Annotated[
         int | None,
         number(DAYS_MIN, 36_500, "Only decisions that are older than this.", "--older-than", metavar="DAYS"),
@@ -93,7 +93,7 @@ def prune(
         _prune_records(at, older_than, yes=yes)
 
 
-def _prune_records(at: Here, older_than: int, *, yes: bool) -> None:
+def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
     from comity.node.home.config import read_config
     from comity.node.maintenance.pruning import open_store, plan
     from comity.node.signing.hand import now

@@ -9,7 +9,7 @@ from typing import Any, Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, own_name, slot_of
@@ -25,7 +25,7 @@ _NO_FILE: Final = "application/vnd.comity."
 """The beginnings of media types. A store cannot confirm the deletion of a version that another kind of store has."""
 
 
-def delete_old_files(at: Here, store: Path, *, yes: bool) -> None:
+def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
     """List the files or tables, ask, delete exactly these, and have the node sign each deletion."""
     if not store.exists():
         raise ConfigError(

@@ -13,14 +13,14 @@ import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.messages.sentences import with_columns_as_written
-from comity.node.signing.asking import StepWords, step_form
+from comity.node.signing.asking import StepOptions, step_form
 from comity.protocol.deciding.column_classes import WITHOUT_CLASS, column_key
 from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
 from comity.protocol.errors import ComityError, ConfigError
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _RECORD_IT: Final = "run `comity adopt`, or append an empty table with `comity.step`"
 
 
-def prune_snapshots(at: Here, name: str, catalog: str, asset: str, *, yes: bool) -> None:
+def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
     """Say what can go, ask, delete it, and search the rest."""
 
     def opened() -> History:
@@ -119,9 +119,9 @@ def _withholds(intent: ReasonIntent, asset: str, column: str) -> bool:
     return any(column not in columns for columns in lists if columns)
 
 
-def _permits(at: Here, asset: str, versions: list[MadeVersion]) -> list[PermittedOutput]:
+def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list[PermittedOutput]:
     """The permit that the asset would get now, and that of its newest version."""
-    form = step_form(None, StepWords((asset,)))
+    form = step_form(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
         form = same_step(asset, versions)

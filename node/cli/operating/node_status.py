@@ -10,7 +10,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, fail
-from comity.node.cli.terminal.options import Here, number
+from comity.node.cli.terminal.options import CommonOptions, number
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, term, when
@@ -29,7 +29,7 @@ WITHIN_S_MAX: Final = 3_600.0
     app, "status", "comity node status", "comity node status --until all --within 30 --json", in_each=True
 )
 def status(
-    at: Here,
+    at: CommonOptions,
     until: Annotated[
         Literal["quorum", "all"] | None,
         typer.Option(

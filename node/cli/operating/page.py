@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, flag
+from comity.node.cli.terminal.options import CommonOptions, flag
 from comity.node.cli.terminal.output import Console, show
 
 app = new_app()
@@ -13,7 +13,7 @@ app = new_app()
 
 @command(app, "page", "comity page", "comity page --look-only", "comity page --home HOME")
 def page(
-    at: Here,
+    at: CommonOptions,
     look_only: Annotated[
         bool, flag("--look-only", "Give read-only access: the browser cannot submit signed records.")
     ] = False,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, JsonOption, argument, flag, number, option
+from comity.node.cli.terminal.options import CommonOptions, JsonOption, argument, flag, number, option
 from comity.node.cli.terminal.output import show_lines, show_rows, warn
 from comity.node.cli.terminal.words import when
 from comity.node.clock import DAY_S
@@ -32,7 +32,7 @@ NameArgument = Annotated[str, argument("NAME", "The name of the worker, such as 
     "comity worker issue a1 --agent --out agent.env",
 )
 def issue(
-    at: Here,
+    at: CommonOptions,
     name: NameArgument,
     asset: Annotated[
         list[str] | None,
@@ -137,7 +137,7 @@ def check(*, as_json: JsonOption = False) -> None:
 
 
 @command(app, "list", "comity worker list", "comity worker list --json")
-def list_workers(at: Here) -> None:
+def list_workers(at: CommonOptions) -> None:
     """List the workers that have a token, with the assets that they may materialize, and until when."""
     from comity.node.home.workers import list_tokens
 
@@ -168,7 +168,7 @@ def list_workers(at: Here) -> None:
 
 
 @command(app, "revoke", "comity worker revoke etl-1")
-def revoke(at: Here, name: NameArgument) -> None:
+def revoke(at: CommonOptions, name: NameArgument) -> None:
     """Revoke the token of a worker. The node refuses its next request, and needs no restart."""
     from comity.node.home.workers import revoke as revoke_token
 

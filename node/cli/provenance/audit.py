@@ -12,7 +12,7 @@ from comity.node.cli.provenance.report_words import coverage_value, rows_in_word
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
-from comity.node.cli.terminal.options import Here, flag, option
+from comity.node.cli.terminal.options import CommonOptions, flag, option
 from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
@@ -25,7 +25,7 @@ from comity.protocol.writing.spelling import whole_pattern
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
     from comity.node.audit.log_verdict import Verdict
-    from comity.node.audit.past_governance import Past
+    from comity.node.audit.past_governance import PastGovernance
     from comity.node.audit.report import Writer
     from comity.node.audit.row_filter import Question
     from comity.node.audit.sources import Sources
@@ -65,7 +65,7 @@ def period_of(since: str, until: str, now: int) -> tuple[int, int]:
     statuses="Exit status: 0 written; 1 written, and records are missing or changed; 2 an option is wrong.",
 )
 def audit(
-    at: Here,
+    at: CommonOptions,
     out: Annotated[Path, option("FOLDER", "The new folder of the report.", "--out")],
     since: Since = "",
     until: Until = "",
@@ -135,7 +135,7 @@ def audit(
 
 
 def _report(
-    at: Here, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
+    at: CommonOptions, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
 ) -> tuple[Writer, Verdict]:
     from comity.node.audit.sources import cosigned_until, sources
 
@@ -223,7 +223,7 @@ def _require_known(question: Question) -> None:
         raise ConfigError(f"--outcome {outcome!r:.80} is not one of: {', '.join(OUTCOMES)}")
 
 
-def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
+def _unknown_names(question: Question, past: PastGovernance, store: History) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
     from comity.node.audit.row_filter import is_named
 

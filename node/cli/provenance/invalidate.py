@@ -8,7 +8,7 @@ from typing import Annotated
 from comity.node.cli.provenance.verification import publish
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     VersionArgument,
     VersionPartitionOption,
     option,
@@ -19,7 +19,7 @@ app = new_app()
 
 @command(app, "invalidate", "comity invalidate partner_export --check row_count_wrong")
 def invalidate(
-    at: Here,
+    at: CommonOptions,
     name: VersionArgument,
     check: Annotated[
         list[str] | None, option("CODE", "The check that failed, as a code. May be repeated.")

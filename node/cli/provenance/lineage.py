@@ -11,10 +11,10 @@ import msgspec
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import say_left_out, selection_of
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     ForceOption,
-    Here,
-    Lister,
-    Signer,
+    ListOptions,
+    SigningOptions,
     VersionArgument,
     VersionPartitionOption,
     argument,
@@ -57,7 +57,7 @@ class Format(StrEnum):
 
 
 @command(app, "show", "comity lineage show released", "comity lineage show clinic.example/partner_export")
-def show_lineage(at: Lister, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
+def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """Show the versions behind an asset, with their writers and permits.
 
     The command shows the nearest 200 versions, and counts the others by asset. If the asset has several partitions and
@@ -256,7 +256,7 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
     "comity lineage export survival --format in-toto --out survival.intoto.jsonl",
 )
 def export(
-    at: Here,
+    at: CommonOptions,
     name: Annotated[
         str,
         argument(
@@ -370,7 +370,7 @@ def _reason(version: dict[str, str]) -> str:
 
 @command(app, "carry", "comity lineage carry OLD-DIR --home NEW-DIR")
 def carry(
-    at: Signer,
+    at: SigningOptions,
     old: Annotated[Path, argument("OLD-DIR", "This organization's node directory in the old coalition.")],
 ) -> None:
     """Carry the lineage of an old coalition into its successor.

@@ -12,7 +12,7 @@ from comity.node.cli.provenance.audit import Names, Since, Until, period_of
 from comity.node.cli.provenance.report_words import SAID_MAX
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.options import Here, option
+from comity.node.cli.terminal.options import CommonOptions, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short
@@ -30,7 +30,7 @@ app = new_app()
     statuses="Exit status: 0 done; 1 a line is disputed, or the statement is not genuine; 2 an option is wrong.",
 )
 def usage(
-    at: Here,
+    at: CommonOptions,
     since: Since = "",
     until: Until = "",
     out: Annotated[
@@ -91,7 +91,7 @@ def usage(
     show(value | {"folder": str(out or "")}, at.as_json, say)
 
 
-def _compare(at: Here, folder: Path) -> None:
+def _compare(at: CommonOptions, folder: Path) -> None:
 
     from comity.attestation.bundles.roots import Roots
     from comity.node.audit.folder import STATEMENT, decoded, verified_statement

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import seconds_of
-from comity.node.cli.terminal.options import Here, argument, flag, option
+from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, own_name, slot_of, when
@@ -38,7 +38,7 @@ app = new_app()
     in_each=True,
 )
 def uses(
-    at: Here,
+    at: CommonOptions,
     name: Annotated[
         str,
         argument(

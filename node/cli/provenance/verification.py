@@ -13,7 +13,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     VersionArgument,
     VersionPartitionOption,
     argument,
@@ -46,7 +46,7 @@ TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.tabl
     "comity verification publish VERSION --passed --check reviewed_by_hand",
 )
 def publish(
-    at: Here,
+    at: CommonOptions,
     name: VersionArgument,
     failed: Annotated[bool, flag("--failed", "Report that the version is wrong.")] = False,
     passed: Annotated[bool, flag("--passed", "Report that the version is right.")] = False,
@@ -179,7 +179,7 @@ def _digest_of(file: Path) -> tuple[str, int]:
 
 
 @command(app, "list", "comity verification list released", "comity verification list released --json")
-def list_said(at: Here, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
+def list_said(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """List the reports on a version, and whether each of them counts."""
     said = at.hand().reader().said_of_version(name, partition)
 
@@ -218,7 +218,7 @@ def _looked_at(report: VersionReport) -> str:
 
 @command(app, "withdraw", "comity verification withdraw RECORD")
 def withdraw(
-    at: Here,
+    at: CommonOptions,
     record: Annotated[str, argument("RECORD", "The report: its id, or at least the first 6 digits.")],
 ) -> None:
     """Withdraw a report of this node about a version.

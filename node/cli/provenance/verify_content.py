@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final
 
-from comity.attestation.judgement.claims import Readable, read_version
+from comity.attestation.judgement.claims import ReadableRecord, read_version
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.bodies.engine_media_types import enforced
@@ -32,7 +32,7 @@ class Contents:
         )
         self._policies = [policy.body for policy in policies if policy is not None]
 
-    def _read(self, record_id: bytes) -> Readable | None:
+    def _read(self, record_id: bytes) -> ReadableRecord | None:
         record = self._records.get(record_id)
         return decoded(record, Actuation) or decoded(record, Intent) or decoded(record, Permit)
 

@@ -9,10 +9,10 @@ from typing import Any, Final, get_args
 
 import typer
 
-from comity.attestation.bundles.offline import Told
+from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
-from comity.node.audit.checking import Checked, check
+from comity.node.audit.checking import CheckedReport, check
 from comity.node.audit.continuity import check_after, earlier_report
 from comity.node.audit.folder import PROOF, verified_bundle, verified_statement, wrong
 from comity.node.audit.headline import Headline, headline_of
@@ -118,7 +118,7 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
 
 
 def _compare(
-    folder: Path, roots: Roots, checked: Checked | None, demands: Demands, told: Told
+    folder: Path, roots: Roots, checked: CheckedReport | None, demands: Demands, told: OnProgress
 ) -> bool | None:
     """Add to the verdict what only the reader knows. Returns whether the report continues the earlier report."""
     if checked is None or checked.verdict is None:
@@ -135,7 +135,7 @@ def _compare(
         return check_after(checked.verdict, folder, checked.audit, earlier, told) if earlier else None
 
 
-def _value(checked: Checked) -> dict[str, Any]:
+def _value(checked: CheckedReport) -> dict[str, Any]:
     audit, verdict = checked.audit, checked.verdict
     return {
         "level": checked.level,
@@ -159,7 +159,7 @@ def _value(checked: Checked) -> dict[str, Any]:
     }
 
 
-def _say_first(out: Console, checked: Checked, headline: Headline | None) -> None:
+def _say_first(out: Console, checked: CheckedReport, headline: Headline | None) -> None:
     if checked.difference:
         out.print(f"The report is wrong: {checked.difference}")
     if not checked.audit.is_derived:
@@ -173,7 +173,7 @@ def _say_first(out: Console, checked: Checked, headline: Headline | None) -> Non
         say_verdict(out, checked.audit, checked.verdict, headline)
 
 
-def _say_checked(out: Console, checked: Checked) -> None:
+def _say_checked(out: Console, checked: CheckedReport) -> None:
     say_members_changed(out, checked.proof.report)
     if checked.is_page_right:
         out.print(

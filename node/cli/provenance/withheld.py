@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument
+from comity.node.cli.terminal.options import CommonOptions, argument
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, minute
 from comity.protocol.writing.identifiers import member_of
@@ -21,7 +21,7 @@ app = new_app()
 
 @command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
 def withheld(
-    at: Here,
+    at: CommonOptions,
     asset: Annotated[str, argument("ASSET[@PARTITION]", "Only this asset, or this partition of it.")] = "",
 ) -> None:
     """List the rows that row filters left out of your own tables.

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument, number, option
+from comity.node.cli.terminal.options import CommonOptions, argument, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, warn
 from comity.node.cli.terminal.words import counted, when
 from comity.node.client.problems import first_of
@@ -46,7 +46,7 @@ PatternsArgument = Annotated[
 
 
 @command(app, "start", "comity audit-mode start '*/**'", "comity audit-mode start released 'reports/**'")
-def start(at: Here, patterns: PatternsArgument) -> None:
+def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     """Put assets in audit mode: their steps run as before, and the node notes how it would have decided.
 
     This is in force at once, without a restart. The node signs a record of it, which `comity audit` shows. Partners
@@ -56,7 +56,7 @@ def start(at: Here, patterns: PatternsArgument) -> None:
 
 
 @command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
-def end(at: Here, patterns: PatternsArgument) -> None:
+def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     """End audit mode for assets: from their next step on, policy is enforced.
 
     Enforce the inputs of an asset first, and materialize them: an enforced step reads no governed input without
@@ -66,7 +66,7 @@ def end(at: Here, patterns: PatternsArgument) -> None:
 
 
 def _change(
-    at: Here, patterns: list[str], change: Callable[[Observed, str], Observed], *, begins: bool
+    at: CommonOptions, patterns: list[str], change: Callable[[Observed, str], Observed], *, begins: bool
 ) -> None:
     from comity.node.client.audit_mode import read_observed
     from comity.node.home.config import read_config
@@ -156,7 +156,7 @@ def _in_words(patterns: list[str]) -> str:
     in_each=True,
 )
 def report(
-    at: Here,
+    at: CommonOptions,
     asset: Annotated[str, option("PATTERN", "Only assets that match.")] = "",
     days: Annotated[int, number(1, 90, "Only steps of the last so many days. The node keeps 90 days.")] = 90,
 ) -> None:

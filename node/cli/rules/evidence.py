@@ -138,7 +138,7 @@ def check(
     from comity.attestation.evidence import nitro
     from comity.attestation.evidence.verdict import (
         TIER_MAX,
-        Given,
+        VerifierContext,
         firmware_lines,
         platform_of,
         require_firmware,
@@ -158,7 +158,7 @@ def check(
                 f"{named} is damaged, or has no certificate, revocation list or collateral for {kind}"
             )
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
-    verdict = verify(kind, quoted, Given(t, expected, (*others, *roots.values()), frozenset(roots)))
+    verdict = verify(kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots)))
     if verdict.tier:
         verdict.lines += firmware_lines(verdict, firmware or ())
     deciding = verdict.deciding if verdict.tier < TIER_MAX else None

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from comity.node.cli.rules.record import deliver
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import OutOption, Signer, StrictOption, option
+from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, option
 from comity.node.cli.terminal.output import warn
 
 app = new_app("owner-policy", "Say how an owner consents to the use of its data.")
@@ -20,7 +20,7 @@ app = new_app("owner-policy", "Say how an owner consents to the use of its data.
     "comity owner-policy publish --consent released=standing:90 --consent '*=live' --rules own.cedar",
 )
 def publish_owner_policy(
-    at: Signer,
+    at: SigningOptions,
     consent: Annotated[
         list[str],
         option(

@@ -16,11 +16,11 @@ from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     DraftTaxonomyOption,
     ForceOption,
-    Here,
     JsonOption,
-    Signer,
+    SigningOptions,
     argument,
     flag,
     number,
@@ -36,7 +36,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.attestation.policy.guard import LintProblem
-    from comity.attestation.policy.obligation_lint import Obliged
+    from comity.attestation.policy.obligation_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
     from comity.node.coalition.warnings import FileWarning
@@ -120,7 +120,7 @@ def _say_proposed(out: Console, folder: Path, made: dict[str, Any]) -> None:
     "comity policy lint policy.cedar",
 )
 def lint_policy(
-    at: Here,
+    at: CommonOptions,
     file: Annotated[Path, argument("FILE", "A policy file (TOML), or a file with rules alone (.cedar).")],
     taxonomy_file: Annotated[
         Path | None, option("FILE", "The taxonomy, to find classes that it lacks.", "--taxonomy")
@@ -218,7 +218,7 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
     return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
 
 
-def _counting(obliged: Obliged) -> str:
+def _counting(obliged: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
     from comity.node.messages.sentences import cause_sentence, with_counting
     from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
@@ -233,7 +233,7 @@ def _counting(obliged: Obliged) -> str:
 
 
 def _compared_with_dbt(
-    at: Here, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
+    at: CommonOptions, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
 ) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.cards import read_card
@@ -257,7 +257,7 @@ def _compared_with_dbt(
     "comity policy test site/policy.toml --taxonomy site/taxonomy.toml --days 30 --json",
 )
 def try_policy(
-    at: Here,
+    at: CommonOptions,
     files: Annotated[list[Path], argument("POLICY...", "The policy files (TOML) of the draft: all of them.")],
     taxonomy_file: DraftTaxonomyOption = None,
     days: Annotated[int | None, number(1, 36_500, "Only decisions of so many days. Default: all.")] = None,
@@ -337,7 +337,7 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
     "comity policy publish site/policy.toml --home HOME --out next.toml",
 )
 def publish(
-    at: Signer,
+    at: SigningOptions,
     files: Annotated[
         list[Path] | None,
         argument(
@@ -381,7 +381,7 @@ def publish(
 
 
 def _draft(
-    at: Signer,
+    at: SigningOptions,
     files: list[Path],
     taxonomy_file: Path | None,
     card: list[Path] | None,

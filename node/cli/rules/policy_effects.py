@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
 
 
-def known_assets(at: Here) -> set[str]:
+def known_assets(at: CommonOptions) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
     from comity.node.client import NodeError
     from comity.node.client.selections import LIMIT_MAX, Selection

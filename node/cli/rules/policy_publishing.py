@@ -19,7 +19,7 @@ from comity.node.cli.membership.epoch_effects import newly_shared
 from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
 from comity.node.client import NodeError
@@ -40,7 +40,7 @@ from comity.node.coalition.governance_files import (
 from comity.node.coalition.governance_names import misspelt_assets, name_warnings
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.policy_mistakes import Foreseen, check_lines, require_known_classes
+from comity.node.coalition.policy_mistakes import AssetForecast, check_lines, require_known_classes
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.signed_successors import note_drafted
@@ -65,7 +65,9 @@ class AssetChange:
     lost: list[str]
 
 
-def publish_project(at: Signer, named: Sequence[Path], taxonomy_file: Path | None, *, yes: bool) -> None:
+def publish_project(
+    at: SigningOptions, named: Sequence[Path], taxonomy_file: Path | None, *, yes: bool
+) -> None:
     at = _in_coalition(at)
     hand = at.hand()
     held = hand.coalition()
@@ -143,7 +145,7 @@ def _own_coalitions(hand: Hand) -> list[str]:
     ]
 
 
-def _in_coalition(at: Signer) -> Signer:
+def _in_coalition(at: SigningOptions) -> SigningOptions:
     """The options, with the organization's own coalition unless another is named."""
     if at.coalition:
         return at
@@ -179,9 +181,9 @@ def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[st
 
 def _foreseen(
     hand: Hand, draft: DraftForm, policy: Policy, assets: Collection[str], entry: AssetRule
-) -> list[Foreseen]:
+) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
-    own, result = f"{hand.config().member}/", list[Foreseen]()
+    own, result = f"{hand.config().member}/", list[AssetForecast]()
     names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) is entry)
     for asset in names[:FORESEEN_MAX]:
         with suppress(NodeError):
@@ -194,7 +196,7 @@ def _foreseen(
                 columns = [column_as_written(name) for version in read for name in version["columns"]]
                 permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
                 written = [column_as_written(name) for name in versions[0]["columns"]]
-                result += (Foreseen(asset, columns, permitted, written) for permitted in permits[:1])
+                result += (AssetForecast(asset, columns, permitted, written) for permitted in permits[:1])
     return result
 
 
@@ -219,7 +221,7 @@ def _effects(
             yield AssetChange(name, gained, lost)
 
 
-def _confirm(at: Signer, doubts: Sequence[str], *, yes: bool) -> None:
+def _confirm(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
     if not doubts:
         return
     if not yes and not at.can_ask:

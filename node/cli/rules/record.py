@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument, option
+from comity.node.cli.terminal.options import CommonOptions, argument, option
 from comity.node.cli.terminal.output import show_lines
 from comity.node.messages.escaping import json_line
 
@@ -39,7 +39,8 @@ def deliver(
 
 @command(app, "submit", "comity record submit approval.bin")
 def submit(
-    at: Here, file: Annotated[Path, argument("FILE", "The file of a signed record, as --out writes it.")]
+    at: CommonOptions,
+    file: Annotated[Path, argument("FILE", "The file of a signed record, as --out writes it.")],
 ) -> None:
     """Submit a signed record to the local node, which sends it to the members concerned."""
     hand = at.hand()
@@ -49,7 +50,7 @@ def submit(
 
 @command(app, "show", "comity record show RECORD", "comity record show credential.bin")
 def show_record(
-    at: Here,
+    at: CommonOptions,
     named: Annotated[
         str,
         argument(

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, TypeAlias
 
 from comity.node.cli.rules.record import deliver
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import DaysOption, OutOption, Signer, argument, flag, option
+from comity.node.cli.terminal.options import DaysOption, OutOption, SigningOptions, argument, flag, option
 from comity.node.cli.terminal.output import warn
 from comity.node.cli.terminal.words import counted, short
 from comity.protocol.errors import ConfigError
@@ -27,7 +27,7 @@ app = new_app("reference", "Publish reference values: the code, packages and mac
     "comity reference publish --type tpm2 --root maker-root.pem",
 )
 def publish_reference(
-    at: Signer,
+    at: SigningOptions,
     distributions: Annotated[
         list[str] | None, option("HEX", "A digest of installed distributions. May be repeated.")
     ] = None,
@@ -93,7 +93,7 @@ def publish_reference(
 
 @command(app, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
 def endorse(
-    at: Signer,
+    at: SigningOptions,
     file: Annotated[Path, argument("FILE", "Certificates, a revocation list, or collateral of Intel.")],
     kind: Annotated[Hardware, flag("--type", "The kind of evidence that the file is for.")],
     days: DaysOption = 90,
@@ -114,7 +114,7 @@ def endorse(
 
 @command(app, "withdraw", "comity reference withdraw RECORD")
 def withdraw_reference(
-    at: Signer,
+    at: SigningOptions,
     named: Annotated[
         str, argument("RECORD", "Its file, or its id at the local node or at least the first 6 digits.")
     ],

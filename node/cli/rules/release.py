@@ -13,7 +13,15 @@ from comity.node.cli.rules.release_versions import chosen, confirm, in_words, wh
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
-from comity.node.cli.terminal.options import Lister, OutOption, Signer, argument, flag, number, option
+from comity.node.cli.terminal.options import (
+    ListOptions,
+    OutOption,
+    SigningOptions,
+    argument,
+    flag,
+    number,
+    option,
+)
 from comity.node.cli.terminal.output import Console, show, show_lines, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
@@ -79,7 +87,7 @@ YesOption = Annotated[bool, flag("--yes", "With each_version: sign for the newes
     "comity release approve released --version 5e1f02ab --key dpo.pem --credential CREDENTIAL",
 )
 def approve(
-    at: Signer,
+    at: SigningOptions,
     asset: Annotated[
         str,
         argument(
@@ -134,7 +142,14 @@ def approve(
 
 
 def _agree_to_all(
-    at: Signer, hand: Hand, author: Author, credential: str, whole: str, to: str, days: int, out: Path | None
+    at: SigningOptions,
+    hand: Hand,
+    author: Author,
+    credential: str,
+    whole: str,
+    to: str,
+    days: int,
+    out: Path | None,
 ) -> None:
     from comity.attestation.machines.releasing import agreement
     from comity.node.coalition.view import policies_of
@@ -187,7 +202,7 @@ def _agree_to_all(
     "comity release decline released --reason 'groups too small' --key dpo.pem --credential CREDENTIAL",
 )
 def decline(
-    at: Signer,
+    at: SigningOptions,
     asset: Annotated[str, argument("ASSET", "The asset.")],
     reason: Annotated[
         str,
@@ -251,7 +266,7 @@ def _needs_version(hand: Hand, asset: str, to: str) -> bool:
 
 
 def _deliver_each(
-    at: Signer,
+    at: SigningOptions,
     hand: Hand,
     credential: str,
     rows: list[ReleaseEntry],
@@ -296,7 +311,7 @@ command(app, "show", "comity release show released --key dpo.pem --credential CR
 
 @command(app, "withdraw", "comity release withdraw RECORD")
 def withdraw(
-    at: Signer,
+    at: SigningOptions,
     named: Annotated[str, argument("RECORD", "The record that `comity release approve` named.")],
     key: KeyOption = None,
     credential: CredentialOption = "",
@@ -313,7 +328,7 @@ def withdraw(
 
 
 @command(app, "list", "comity release list", "comity release list --json", in_each=True)
-def list_releases(at: Lister) -> None:
+def list_releases(at: ListOptions) -> None:
     """List the agreements to share, and the copies that wait for one.
 
     A copy waits if policy gives an asset of yours to a partner, but a class of authority or another owner of the data
@@ -377,7 +392,7 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
     )
 
 
-def _author(at: Signer, hand: Hand, key: Path | None, credential: str) -> Author:
+def _author(at: SigningOptions, hand: Hand, key: Path | None, credential: str) -> Author:
     if (key is None) != (not credential):
         raise ConfigError(
             "--key and --credential go together: give both, or neither to sign for the organization"

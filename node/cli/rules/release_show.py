@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Annotated, Final
 
-from comity.node.cli.terminal.options import Signer, argument, option
+from comity.node.cli.terminal.options import SigningOptions, argument, option
 from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import say_facts
 from comity.node.messages.escaping import is_visible, json_line, names_as_written
@@ -18,7 +18,7 @@ _DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
 
 
 def show_result(
-    at: Signer,
+    at: SigningOptions,
     name: Annotated[
         str, argument("ASSET", "An asset, for its newest version; ASSET@PARTITION; or a version's id.")
     ],

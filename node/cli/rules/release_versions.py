@@ -11,7 +11,7 @@ from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.cli.terminal.options import Signer
+    from comity.node.cli.terminal.options import SigningOptions
     from comity.node.client.governance_answers import ReleaseEntry
 
 SHOWN_MAX: Final = 20
@@ -55,7 +55,7 @@ def chosen(
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
 
-def confirm(at: Signer, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
+def confirm(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
     """Show versions, and ask before they are signed.
 
     Raises:

@@ -10,9 +10,9 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
     DaysOption,
-    Lister,
+    ListOptions,
     OutOption,
-    Signer,
+    SigningOptions,
     StrictOption,
     argument,
     flag,
@@ -34,7 +34,7 @@ app = new_app("transition", "Waive an owner's consent right over data, or allow 
     "comity transition publish --type cross --to COALITION-ID --asset institute.example/report",
 )
 def publish_transition(
-    at: Signer,
+    at: SigningOptions,
     asset: Annotated[
         str, option("PATTERN", "The outputs that the transition covers, with the member that writes them.")
     ],
@@ -99,7 +99,7 @@ def publish_transition(
 
 
 @command(app, "list", "comity transition list", "comity transition list --json", in_each=True)
-def list_transitions(at: Lister) -> None:
+def list_transitions(at: ListOptions) -> None:
     """List the transitions that the local node holds, with their owners and outputs, and whether they count."""
     show_listed(
         page_of(at, "transitions"),
@@ -121,7 +121,7 @@ def list_transitions(at: Lister) -> None:
 
 @command(app, "withdraw", "comity transition withdraw TRANSITION")
 def withdraw_transition(
-    at: Signer,
+    at: SigningOptions,
     named: Annotated[
         str,
         argument(

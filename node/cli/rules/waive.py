@@ -10,7 +10,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     DaysOption,
     OutOption,
-    Signer,
+    SigningOptions,
     StrictOption,
     option,
 )
@@ -20,7 +20,7 @@ app = new_app()
 
 @command(app, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
 def waive(
-    at: Signer,
+    at: SigningOptions,
     asset: Annotated[str, option("PATTERN", "The outputs, with the member that writes them.")],
     purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
     days: DaysOption = 90,

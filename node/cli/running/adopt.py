@@ -11,7 +11,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
-from comity.node.cli.terminal.options import Here, RunCredentialOption, argument, number, option
+from comity.node.cli.terminal.options import CommonOptions, RunCredentialOption, argument, number, option
 from comity.node.cli.terminal.output import Console, show, table, tell
 from comity.node.cli.terminal.words import counted
 from comity.node.messages.escaping import visible_word
@@ -33,7 +33,7 @@ _CONTENT: Final = {True: "with a content hash", False: "without a content hash"}
     "comity adopt patients --module study.definitions --purpose survival_study",
 )
 def adopt(
-    at: Here,
+    at: CommonOptions,
     select: Annotated[
         str, argument("SELECTION", "Assets, as Dagster selects them: '*', patients, group:raw.")
     ],

@@ -15,7 +15,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, STATUSES
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     RunCredentialOption,
     TicketOption,
     argument,
@@ -58,7 +58,7 @@ _STATUSES: Final = (
     statuses=_STATUSES,
 )
 def exec_process(
-    at: Here,
+    at: CommonOptions,
     command: Annotated[list[str], argument("COMMAND", "The command, and its arguments.")],
     intent: Annotated[
         Path,
@@ -113,7 +113,13 @@ def exec_process(
 
 
 def _document(
-    intent: Path, command: list[str], wait: int, run: str, credential: str, ticket: Path | None, at: Here
+    intent: Path,
+    command: list[str],
+    wait: int,
+    run: str,
+    credential: str,
+    ticket: Path | None,
+    at: CommonOptions,
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
     from comity.node.client import worker_access

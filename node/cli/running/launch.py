@@ -13,7 +13,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
 from comity.node.cli.terminal.options import (
-    Here,
+    CommonOptions,
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
@@ -105,7 +105,7 @@ WaitOption = Annotated[
     " --url http://127.0.0.1:3000 --wait 600",
 )
 def launch(  # options of a command
-    at: Here,
+    at: CommonOptions,
     job: JobArgument,
     key: PersonKeyOption,
     credential: PersonCredentialOption,

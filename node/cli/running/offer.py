@@ -12,7 +12,7 @@ import msgspec
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.invocation import Verbatim
-from comity.node.cli.terminal.options import DaysOption, Here, argument, flag, number, option
+from comity.node.cli.terminal.options import CommonOptions, DaysOption, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short
@@ -81,7 +81,7 @@ class _MisfitsError(Refused):
     "comity offer --withdraw visits",
 )
 def offer(
-    at: Here,
+    at: CommonOptions,
     source: Annotated[str, argument("SOURCE", "A CSV or Parquet file, or a governed asset.")] = "",
     name: Annotated[
         str, option("TABLE", "The table in the coalition's policy. Default: the source's name.", "--as")
@@ -168,7 +168,7 @@ def _file_and_asset(source: str) -> tuple[str, str]:
     return (str(path), "") if made is None else (str(path.resolve()), made.asset)
 
 
-def _offer(at: Here, client: NodeClient, form: OfferForm) -> None:
+def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
     from comity.node.client import NodeError, pool_client
 
     with work("reading the table", as_json=at.as_json):
@@ -215,13 +215,13 @@ def _option_lines(form: OfferForm) -> list[str]:
     return [f"  Further options: {' '.join(options)}"] if options else []
 
 
-def _require_accepted(at: Here, risk: str) -> None:
+def _require_accepted(at: CommonOptions, risk: str) -> None:
     if not at.can_ask:
         raise ConfigError(f"nothing has changed. {risk} To accept that, add --yes")
     require_yes(f"{risk} Accept that, on record?")
 
 
-def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool) -> None:
+def _change(at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool) -> None:
     from comity.node.client import pool_client
     from comity.node.client.pool_forms import OfferChange
 
@@ -238,7 +238,7 @@ def _change(at: Here, client: NodeClient, withdraw: str, accept_loss: str, *, ye
     show_lines(msgspec.to_builtins(offered), at.as_json, text, *offered.problems)
 
 
-def _list(at: Here, client: NodeClient, limit: int) -> None:
+def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
     from comity.node.client import pool_client
 
     with work("comparing the tables with their terms", as_json=at.as_json):
@@ -290,7 +290,7 @@ def _question(client: NodeClient, beginning: str) -> QuestionEntry:
     return entries[0]
 
 
-def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
+def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
     from comity.node.client import NodeError, pool_client
     from comity.protocol.pooling.figure_tables import FigureTable
 
@@ -325,7 +325,7 @@ def _show(at: Here, client: NodeClient, asked: QuestionEntry) -> None:
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
 
 
-def _let_go(at: Here, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
+def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.hand import now
     from comity.protocol.bodies.execution import Observation

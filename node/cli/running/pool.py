@@ -15,8 +15,8 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, STATUSES
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.options import (
+    CommonOptions,
     ForceOption,
-    Here,
     RunCredentialOption,
     argument,
     flag,
@@ -33,7 +33,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
     from comity.node.client.pool_forms import OfferedTable, SiteAnswer
-    from comity.steps.pooling.asking import Outcome, Wish
+    from comity.steps.pooling.asking import Outcome, PoolRequest
 
 ROWS_SHOWN: Final = 200
 """Rows that are printed if the result also goes to a file."""
@@ -50,7 +50,7 @@ app = new_app()
     statuses=f"{STATUSES[:-1]}; {DEFERRED} a site's answer or a quorum is missing.",
 )
 def pool(
-    at: Here,
+    at: CommonOptions,
     sql: Annotated[str, argument("SQL", "One SELECT on one offered table.")] = "",
     tables: Annotated[
         bool, flag("--tables", "Show the tables, their columns, and the sites that offer them.")
@@ -113,7 +113,7 @@ def pool(
     _pool(
         at,
         client,
-        asking.Wish(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place),
+        asking.PoolRequest(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place),
         out,
         proof,
     )
@@ -126,7 +126,7 @@ def _spare_cpu() -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 
-def _client(at: Here) -> NodeClient:
+def _client(at: CommonOptions) -> NodeClient:
     from comity.node.client import NodeClient
     from comity.node.client.connections import worker_access
     from comity.node.home.home import find_home
@@ -138,7 +138,9 @@ def _client(at: Here) -> NodeClient:
     return client.within(at.coalition)
 
 
-def _pool(at: Here, client: NodeClient, wish: Wish, out: Path | None, proof: Path | None) -> None:
+def _pool(
+    at: CommonOptions, client: NodeClient, wish: PoolRequest, out: Path | None, proof: Path | None
+) -> None:
     from comity.steps.course.errors import StepDeferred, StepError
     from comity.steps.pooling import asking
     from comity.steps.pooling.result_table import write_result
@@ -207,7 +209,7 @@ def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> N
     out.print("", *result.notes, *lines)
 
 
-def _explain(at: Here, client: NodeClient, sql: str, chosen: list[str]) -> None:
+def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str]) -> None:
     from comity.steps.pooling.asking import compiled_for
     from comity.steps.pooling.compiler import site_sql
 

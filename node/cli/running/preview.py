@@ -13,12 +13,12 @@ from comity.node.cli.authority.credential import (
 )
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.options import Signer, argument, flag, number, option
+from comity.node.cli.terminal.options import SigningOptions, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, warn
 from comity.node.cli.terminal.words import counted, short, when
 
 if TYPE_CHECKING:
-    from comity.node.signing.previews import Remains
+    from comity.node.signing.previews import PreviewContents
 
 app = new_app("preview", "Try a pull request beside production, and remove everything afterwards.")
 
@@ -29,7 +29,7 @@ NameArgument = Annotated[str, argument("NAME", "The name of the preview, such as
 
 @command(app, "start", "comity preview start pr-12 --class data-steward")
 def start(
-    at: Signer,
+    at: SigningOptions,
     name: NameArgument,
     authority_class: ClassesOption,
     asset: AssetsOption = None,
@@ -42,11 +42,11 @@ def start(
     COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
     """
     from comity.node.signing.counterparts import hands_of
-    from comity.node.signing.credentials import Wish, issued
+    from comity.node.signing.credentials import CredentialOptions, issued
     from comity.node.signing.previews import realm_named
 
     hand, realm = at.hand(), realm_named(name)
-    wish = Wish(
+    wish = CredentialOptions(
         subject=realm,
         kind="automation",
         classes=tuple(authority_class),
@@ -77,7 +77,7 @@ def start(
 
 @command(app, "accept", "comity preview accept pr-12")
 def accept(
-    at: Signer,
+    at: SigningOptions,
     name: NameArgument,
     days: Annotated[int, number(1, 3_650, "Days for which production may run this code.", "--days")] = 90,
 ) -> None:
@@ -110,7 +110,7 @@ def accept(
 
 @command(app, "end", "comity preview end pr-12 --folder own", "comity preview end pr-12 --folder own --yes")
 def end(
-    at: Signer,
+    at: SigningOptions,
     name: NameArgument,
     folder: Annotated[
         list[Path] | None,
@@ -149,7 +149,7 @@ def end(
     show_lines(value, at.as_json, f"{realm} has ended.")
 
 
-def _say(out: Console, realm: str, left: Remains, files: int, size: int, *, named: bool) -> None:
+def _say(out: Console, realm: str, left: PreviewContents, files: int, size: int, *, named: bool) -> None:
     out.print(f"The end of {realm}:")
     for credential in left.credentials:
         out.print(f"  credential {short(credential)} is revoked")

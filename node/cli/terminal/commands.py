@@ -14,7 +14,7 @@ from typer.core import TyperGroup
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
-from comity.node.cli.terminal.options import Here, Lister, Signer
+from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
 from comity.node.cli.terminal.output import print_json
 from comity.node.cli.terminal.overview import FRONT, GROUPS, meant_by
 from comity.node.messages.escaping import visible
@@ -80,7 +80,7 @@ def _skipped() -> None:
 
 _SHARED: Final = {
     each.__name__: (each, dict(inspect.signature(each, eval_str=True).parameters))
-    for each in (Here, Signer, Lister)
+    for each in (CommonOptions, SigningOptions, ListOptions)
 }
 """The classes that the parameter `at` of a command may have, with their options."""
 _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
@@ -189,7 +189,7 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
     function: Callable[..., None] = command
 
     @functools.wraps(function)
-    def run(at: Here, **given: Any) -> None:
+    def run(at: CommonOptions, **given: Any) -> None:
         if at.as_json or at.coalition or given.get("file") or at.hand().home.undecided is None:
             function(at=at, **given)
             return

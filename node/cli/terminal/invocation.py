@@ -24,7 +24,7 @@ _TELL_THEMSELVES: Final = frozenset(
 
 
 @dataclass(slots=True)
-class Running:
+class RunningCommand:
     """One command.
 
     Attributes:
@@ -49,15 +49,15 @@ class Verbatim(str):
     __slots__ = ()
 
 
-_RUNNING: Final[ContextVar[Running | None]] = ContextVar("running", default=None)
+_RUNNING: Final[ContextVar[RunningCommand | None]] = ContextVar("running", default=None)
 
 
 def begin(words: Sequence[str]) -> None:
-    _RUNNING.set(Running(frozenset({" ".join(words[:1]), " ".join(words[:2])})))
+    _RUNNING.set(RunningCommand(frozenset({" ".join(words[:1]), " ".join(words[:2])})))
 
 
-def running() -> Running:
-    return _RUNNING.get() or Running()
+def running() -> RunningCommand:
+    return _RUNNING.get() or RunningCommand()
 
 
 def as_typed(text: str) -> str:

@@ -7,7 +7,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from comity.node.client import InputForm, NodeClient, NotFoundError, StepForm
-from comity.node.signing.asking import StepWords, step_form
+from comity.node.signing.asking import StepOptions, step_form
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import MadeVersion
@@ -33,5 +33,5 @@ def same_step(asset: str, versions: list[MadeVersion]) -> StepForm:
         if read["actuation"] in newest["inputs"]
     ]
     purpose = newest["governance"]["purpose"] if "governance" in newest else ""
-    form = step_form(None, StepWords((asset,), newest["partition"], purpose=purpose))
+    form = step_form(None, StepOptions((asset,), newest["partition"], purpose=purpose))
     return replace(form, inputs=inputs)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.options import Lister
+from comity.node.cli.terminal.options import ListOptions
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import whole_pattern
@@ -24,7 +24,7 @@ REQUESTS_MAX: Final = 50
 """Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
 
 
-def selection_of(at: Lister) -> Selection:
+def selection_of(at: ListOptions) -> Selection:
     """The entries that a command was asked for.
 
     Raises:
@@ -44,7 +44,7 @@ def selection_of(at: Lister) -> Selection:
     )
 
 
-def assets_wanted(at: Lister) -> str:
+def assets_wanted(at: ListOptions) -> str:
     """The pattern of whole asset ids that a list was asked for; empty for all assets."""
     if not at.asset:
         return ""
@@ -53,7 +53,7 @@ def assets_wanted(at: Lister) -> str:
     return whole_pattern(at.asset, member=hand.config().member, domains=hand.domains(), of_everybody=True)
 
 
-def page_of(at: Lister, name: ListName) -> Listed:
+def page_of(at: ListOptions, name: ListName) -> Listed:
     """The entries of a list that a command was asked for, at most one page.
 
     Raises:
@@ -73,7 +73,7 @@ def page_of(at: Lister, name: ListName) -> Listed:
     return page
 
 
-def _unknown_words(at: Lister, name: ListName, chosen: Selection) -> list[str]:
+def _unknown_words(at: ListOptions, name: ListName, chosen: Selection) -> list[str]:
     """Warnings about options that match no entry because nothing here has that name."""
     if chosen == replace(chosen, asset="", data_class="", person="", member=""):
         return []
@@ -112,13 +112,13 @@ def seconds_of(name: str, text: str) -> int:
     return max(0, int((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()))
 
 
-def show_list(page: Listed, at: Lister, people: Callable[[Console], None]) -> None:
+def show_list(page: Listed, at: ListOptions, people: Callable[[Console], None]) -> None:
     """Print a list, and say which entries are not in it."""
     show(page.rows, at.as_json, people)
     say_left_out(page, at)
 
 
-def say_left_out(page: Listed, at: Lister) -> None:
+def say_left_out(page: Listed, at: ListOptions) -> None:
     """Say in one line how many entries were left out. With `--json` the error output says it.
 
     If the options match no entry, the line repeats them, so that nobody takes the list for empty.
@@ -140,7 +140,7 @@ def say_left_out(page: Listed, at: Lister) -> None:
         Console().print(f"The list has only entries that match {' '.join(chosen)}.")
 
 
-def _options_of(at: Lister) -> list[str]:
+def _options_of(at: ListOptions) -> list[str]:
     """The options that choose entries, as somebody would type them."""
     given = {
         "--since": at.since,
@@ -156,7 +156,7 @@ def _options_of(at: Lister) -> list[str]:
 
 def show_listed(
     page: Listed,
-    at: Lister,
+    at: ListOptions,
     columns: Sequence[str],
     cells: Callable[[Any], Sequence[object]],
     empty: str,

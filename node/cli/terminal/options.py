@@ -150,7 +150,7 @@ def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: s
 
 
 @dataclass(frozen=True, slots=True)
-class Here:
+class CommonOptions:
     """The options of most commands. A command that has them takes them together, as its parameter `at`."""
 
     home: HomeOption = None
@@ -168,7 +168,7 @@ class Here:
 
 
 @dataclass(frozen=True, slots=True)
-class Signer(Here):
+class SigningOptions(CommonOptions):
     """The options of a command that signs with the organization's key."""
 
     organization_key: OrganizationKeyOption = None
@@ -180,7 +180,7 @@ class Signer(Here):
 
 
 @dataclass(frozen=True, slots=True)
-class Lister(Here):
+class ListOptions(CommonOptions):
     """The options of a command that lists entries. `listing.py` applies them."""
 
     since: Annotated[

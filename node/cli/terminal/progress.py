@@ -23,7 +23,7 @@ WIDTH_LEFT: Final = 24
 """Columns for the time and the rest of the line."""
 
 
-class Work:
+class ProgressLine:
     """Work in progress. The thread that does the work may call `told` as often as it likes.
 
     Args:
@@ -79,13 +79,13 @@ class Work:
 
 
 @contextmanager
-def work(text: str, *, as_json: bool, console: Console | None = None) -> Generator[Work, None, None]:
+def work(text: str, *, as_json: bool, console: Console | None = None) -> Generator[ProgressLine, None, None]:
     """Show the work inside, after half a second.
 
     Args:
         console: a terminal. Default: the error output, if it is a terminal.
     """
-    shown = Work(text, None if as_json else console or _terminal())
+    shown = ProgressLine(text, None if as_json else console or _terminal())
     timer = threading.Timer(SHOWN_AFTER_S, shown.begin)
     timer.daemon = True
     timer.start()

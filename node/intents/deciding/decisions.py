@@ -43,7 +43,7 @@ from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pending_intent import UNDECIDED
-from comity.attestation.machines.requester_events import Narrowed
+from comity.attestation.machines.requester_events import PermitNarrowed
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
@@ -51,7 +51,7 @@ from comity.node.core.crossings import crossed_by, together
 from comity.node.facts import answers
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import is_apart
-from comity.node.facts.salting import Permitted, salted_outputs
+from comity.node.facts.salting import PermittedIntent, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.intents.deciding import filing, joint_decision
 from comity.node.intents.deciding.joint_decision import (
@@ -64,7 +64,7 @@ from comity.node.intents.drafting.drafts import (
 )
 from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import (
-    Part,
+    CoalitionDraft,
     drafted,
     drafts_of,
     is_under_observation,
@@ -74,7 +74,7 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.ways import way_in
 
-Linked: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
+LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
@@ -98,7 +98,7 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
         note_second(core, form, parts)
     filed = _filed(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(answers.pursuit_of(*each).is_waiting() for each in filed):
+    if not any(answers.tracked_intent(*each).is_waiting() for each in filed):
         for coalition, intent in filed:
             filing.ask_if_lapsed(coalition, intent, form.context)
     return answer(*filed[0])
@@ -134,7 +134,7 @@ def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Default
             yield from judged_class.outcome.obligations
 
 
-def _filed(parts: Sequence[Part]) -> Linked:
+def _filed(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
     known = [(part, filing.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
@@ -144,11 +144,11 @@ def _filed(parts: Sequence[Part]) -> Linked:
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
-def withdraw_undecided(linked: Linked) -> None:
+def withdraw_undecided(linked: LinkedIntents) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
     for coalition, i in linked:
-        pursuit = coalition.requester.pursuit(i)
-        if pursuit is not None and pursuit.standing in UNDECIDED:
+        tracked = coalition.requester.tracked(i)
+        if tracked is not None and tracked.standing in UNDECIDED:
             filing.withdraw(coalition, i)
 
 
@@ -158,11 +158,13 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     Raises:
         Refused: this node has no such intent.
     """
-    pursuits = [(each, answers.pursuit_of(each, own)) for each, own in together(core, intent)]
-    with_assets = by_asset or len(pursuits) > 1
+    tracked_intents = [(each, answers.tracked_intent(each, own)) for each, own in together(core, intent)]
+    with_assets = by_asset or len(tracked_intents) > 1
     decided = [
-        joint_decision.Decided(each, pursuit, answers.answer(each, pursuit.intent.id, by_asset=with_assets))
-        for each, pursuit in pursuits
+        joint_decision.CoalitionAnswer(
+            each, tracked, answers.answer(each, tracked.intent.id, by_asset=with_assets)
+        )
+        for each, tracked in tracked_intents
     ]
     # One answer is its own meet.
     met = decided[0].answer if len(decided) == 1 else _carried_out(decided, by_asset=by_asset)
@@ -170,11 +172,11 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     return _with_sealed(met, decided) if met.outcome in answers.PERMITTED else met
 
 
-def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.Decided]) -> StepAnswer:
+def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.CoalitionAnswer]) -> StepAnswer:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
-    outputs, inputs, step = set[str](), set[str](), list[Permitted]()
+    outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     for decision in decided:
-        intent, permit = decision.pursuit.intent, decision.pursuit.standing_permit
+        intent, permit = decision.tracked.intent, decision.tracked.standing_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
             outputs.update(one.group.asset for one in sealed_outputs(decision.core, intent.body, permit.body))
@@ -185,31 +187,31 @@ def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.Decided]) -> 
     )
 
 
-def _carried_out(decided: Sequence[joint_decision.Decided], *, by_asset: bool) -> StepAnswer:
+def _carried_out(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
-        withdraw_undecided([(each.core, each.pursuit.intent.id) for each in decided])
+        withdraw_undecided([(each.core, each.tracked.intent.id) for each in decided])
     if met.outcome not in answers.PERMITTED:
         return met
     for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
-        decision.core.request(Narrowed(decision.pursuit.intent.id, claims))
-    permits = [each.pursuit.permit for each in decided if each.pursuit.permit is not None]
+        decision.core.request(PermitNarrowed(decision.tracked.intent.id, claims))
+    permits = [each.tracked.permit for each in decided if each.tracked.permit is not None]
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
-def _inputs_verified(decided: Sequence[joint_decision.Decided]) -> list[str]:
+def _inputs_verified(decided: Sequence[joint_decision.CoalitionAnswer]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, made = set[str](), set[str](), set[str]()
     for decision in decided:
-        intent = decision.pursuit.intent
+        intent = decision.tracked.intent
         named.update(decision.answer.governed_inputs or ())
         crossed.update(slot[1] for slots in crossed_by(decision.core, intent.id).values() for slot in slots)
         made.update(group.asset for group in intent.body.classes)
     return sorted(named | (crossed - made))
 
 
-def deciders_of(linked: Linked, asset: str) -> Linked:
+def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
     """The intents of a step that have an asset among their outputs; the first intent if none has.
 
     Raises:
@@ -226,7 +228,7 @@ def deciders_of(linked: Linked, asset: str) -> Linked:
     return having or linked[:1]
 
 
-def require_permitted(linked: Linked, place: Place) -> None:
+def require_permitted(linked: LinkedIntents, place: Place) -> None:
     """Check that all coalitions of a step permit an output, and narrow their permits. One permit speaks for itself.
 
     Raises:

@@ -50,7 +50,7 @@ from comity.node.intents.deciding.joint_decision import distinct, met_outputs
 from comity.node.intents.drafting.column_notes import with_notes
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
-from comity.node.intents.drafting.execution_modes import Chosen, draft_least_harmful, outcome_of
+from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, outcome_of
 from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import shares
 from comity.node.messages.sentences import cause_sentence, need_sentence
@@ -167,7 +167,7 @@ def supposed_case(
     defaults: Defaults,
     supposed: Mapping[str, GovernanceState | None],
     tier: int | None = None,
-) -> tuple[Case, Chosen]:
+) -> tuple[Case, ChosenDraft]:
     """The case of a step that is not filed, and the way in which it would work.
 
     Args:
@@ -268,7 +268,7 @@ def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) 
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class ReachabilityLimits:
     """The limits on what the reachable members could decide, if each of them judges as this node does."""
 
     causes: tuple[TermForm, ...] = ()
@@ -335,18 +335,18 @@ def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput
     return claimed_outputs(case.intent.body, claims, case.governance)
 
 
-def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str]) -> Reach:
+def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str]) -> ReachabilityLimits:
     epoch = core.holdings.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:
         parameters: dict[str, int | str] = {"votes": len(present), "quorum": epoch.quorum}
         cause = TermForm("no_quorum", parameters, message=cause_sentence("no_quorum", parameters))
-        return Reach(causes=(cause,), outcome="held")
+        return ReachabilityLimits(causes=(cause,), outcome="held")
     if outcome_of(judgement) not in PERMITTED:
-        return Reach()
+        return ReachabilityLimits()
     silent = sorted({owner for each in judgement.classes for owner in each.live} - present)
     if not silent:
-        return Reach()
+        return ReachabilityLimits()
     causes: list[TermForm] = []
     needs: list[TermForm] = []
     for member in silent:
@@ -355,7 +355,7 @@ def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str
         need = "consent" if member in epoch.members else "membership"
         causes.append(TermForm(cause_code, named, message=cause_sentence(cause_code, named)))
         needs.append(TermForm(need, named, message=need_sentence(need, named)))
-    return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")
+    return ReachabilityLimits(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
 def _met(forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswer]) -> ExplainAnswer:

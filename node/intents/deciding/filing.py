@@ -12,7 +12,7 @@ from comity.attestation.authority.credentials import Chain, read_chain, ticket_f
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.pending_intent import ENDED, UNDECIDED
-from comity.attestation.machines.requester_events import Withdrawn
+from comity.attestation.machines.requester_events import IntentWithdrawn
 from comity.node.clearance.clearing import needs_new_decision
 from comity.node.clearance.request import HeldPermit
 from comity.node.client.forms import (
@@ -27,7 +27,7 @@ from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, assets_made, case_of, run_of
-from comity.node.intents.drafting.execution_modes import Chosen
+from comity.node.intents.drafting.execution_modes import ChosenDraft
 from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.bodies.execution import Intent, Permit, Start
 from comity.protocol.bodies.governance import Revocation
@@ -51,20 +51,20 @@ def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | Non
 
 def _measured_again(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
     """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None or context is None or has_device(core, context):
+    tracked = core.requester.tracked(intent)
+    if tracked is None or context is None or has_device(core, context):
         return
-    will_ask = pursuit.standing != "permitted" or wants_asking(core, intent)
+    will_ask = tracked.standing != "permitted" or wants_asking(core, intent)
     # If it was never asked for, it may wait for the device of a process that has failed.
-    if not pursuit.asks or is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
-        sources = sources_named(pursuit.intent.body.classes)
+    if not tracked.asks or is_of_another(core, tracked, context) or (will_ask and is_aging(core, tracked)):
+        sources = sources_named(tracked.intent.body.classes)
         replace_evidence(core, intent, attestation(core, intent, context, sources))
 
 
 def file_step(
     core: CoalitionCore,
     form: StepForm,
-    chosen: Chosen,
+    chosen: ChosenDraft,
     known: bytes | None,
     together_with: Sequence[bytes] = (),
 ) -> bytes:
@@ -135,19 +135,19 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
         if not own and row.status in ENDED:
             # A schedule may have been refused the same very often.
             continue
-        pursuit = core.requester.pursuit(row.intent)
-        if pursuit is None or pursuit.standing == "withdrawn":
+        tracked = core.requester.tracked(row.intent)
+        if tracked is None or tracked.standing == "withdrawn":
             continue
         if own:
             return row.intent
-        if row.run not in form.resumes and not _could_ask(core, drafted, pursuit.intent):
+        if row.run not in form.resumes and not _could_ask(core, drafted, tracked.intent):
             continue
-        if pursuit.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
+        if tracked.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
             continue
-        if _may_get_more(core, pursuit.intent, pursuit.permit):
+        if _may_get_more(core, tracked.intent, tracked.permit):
             continue
-        if pursuit.standing not in ENDED and not started_by_others(
-            core, pursuit.permit, {form.run, *form.resumes}
+        if tracked.standing not in ENDED and not started_by_others(
+            core, tracked.permit, {form.run, *form.resumes}
         ):
             open_one = open_one or row.intent
     return open_one
@@ -196,10 +196,10 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
     intents += [row.intent for run in runs for row in core.store.of_run(run) if row.intent]
     begun: dict[bytes, int] = {}
     for intent in intents:
-        pursuit = core.requester.pursuit(intent)
-        if pursuit is None or pursuit.standing_permit is None or _asked_by(pursuit.intent.body) != wanted:
+        tracked = core.requester.tracked(intent)
+        if tracked is None or tracked.standing_permit is None or _asked_by(tracked.intent.body) != wanted:
             continue
-        about = core.holdings.under(pursuit.standing_permit.id)
+        about = core.holdings.under(tracked.standing_permit.id)
         starts = [r.header.at for r in about if isinstance(r.body, Start) and r.body.run.run in runs]
         if starts and not any(r.header.outcome == "promoted" for r in about):
             begun[intent] = max(starts)
@@ -249,10 +249,10 @@ def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[
 
 def wants_asking(core: CoalitionCore, intent: bytes) -> bool:
     """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None or (permit := pursuit.standing_permit) is None:
+    tracked = core.requester.tracked(intent)
+    if tracked is None or (permit := tracked.standing_permit) is None:
         return False
-    return needs_new_decision(HeldPermit(core, pursuit.intent, permit))
+    return needs_new_decision(HeldPermit(core, tracked.intent, permit))
 
 
 def _lapsed_beside(core: CoalitionCore, intent: bytes) -> list[bytes]:
@@ -275,8 +275,8 @@ def _lapsed_beside(core: CoalitionCore, intent: bytes) -> list[bytes]:
 
 def is_begun(core: CoalitionCore, intent: bytes) -> bool:
     """Whether work has begun under the permit of an intent. The rest of it is asked for when it is needed."""
-    pursuit = core.requester.pursuit(intent)
-    permit = pursuit.permit if pursuit is not None else None
+    tracked = core.requester.tracked(intent)
+    permit = tracked.permit if tracked is not None else None
     return permit is not None and any(isinstance(r.body, Start) for r in core.holdings.under(permit.id))
 
 
@@ -288,18 +288,18 @@ def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
     Raises:
         Refused: `not_found`, or `intent_decided`: nothing is left to wait for.
     """
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None:
+    tracked = core.requester.tracked(intent)
+    if tracked is None:
         raise Refused("not_found", f"this node has no open intent {intent.hex()[:16]}", 404)
-    if pursuit.standing not in UNDECIDED:
+    if tracked.standing not in UNDECIDED:
         raise Refused(
             "intent_decided",
-            f"the intent {intent.hex()[:16]} is {pursuit.standing}, and only an undecided intent can be withdrawn",
+            f"the intent {intent.hex()[:16]} is {tracked.standing}, and only an undecided intent can be withdrawn",
         )
     back = Revocation(salt=NO_SALT, reason="withdrawn")
     record = core.identity.author.write("revocation", back, core.clock.now(), subject=(intent,))
     # In one batch: otherwise the next process could take up the intent again, or partners would be shown it for ever.
     with core.store.batch(durable=True):
-        core.request(Withdrawn(intent))
+        core.request(IntentWithdrawn(intent))
         core.publish([record])
     return WithdrawalAnswer(revocation=record.id.hex(), record=intent.hex())

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from comity.attestation.machines.pending_intent import Pursuit
+from comity.attestation.machines.pending_intent import TrackedIntent
 from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
@@ -43,17 +43,17 @@ _VOTES: Final = ("refuse", "defer", "restrict", "execute")
 
 
 @dataclass(frozen=True)
-class Decided:
+class CoalitionAnswer:
     """The intent of a step in one coalition, with the answer of that coalition alone."""
 
     core: CoalitionCore
-    pursuit: Pursuit
+    tracked: TrackedIntent
     answer: StepAnswer
 
     @cached_property
     def asked(self) -> frozenset[Place]:
         """The outputs that the coalition decides on."""
-        classes = self.pursuit.intent.body.classes
+        classes = self.tracked.intent.body.classes
         return frozenset((group.asset, item.partition) for group in classes for item in group.items)
 
     @property
@@ -64,15 +64,15 @@ class Decided:
     @property
     def is_expected(self) -> bool:
         """Whether its votes may come soon."""
-        is_recent = self.core.clock.now() < self.pursuit.intent.header.at + PATIENCE_S
-        return self.pursuit.standing == "asking" or (self.pursuit.standing == "held" and is_recent)
+        is_recent = self.core.clock.now() < self.tracked.intent.header.at + PATIENCE_S
+        return self.tracked.standing == "asking" or (self.tracked.standing == "held" and is_recent)
 
 
 def places_of(outputs: Iterable[PermittedOutput | SlotForm]) -> frozenset[Place]:
     return frozenset((output.asset, output.partition) for output in outputs)
 
 
-def answer_of(decided: Sequence[Decided], *, by_asset: bool) -> StepAnswer:
+def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
     """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
     said = [each.answer for each in decided]
     permitted, waiting = _met(decided)
@@ -96,7 +96,7 @@ def answer_of(decided: Sequence[Decided], *, by_asset: bool) -> StepAnswer:
     )
 
 
-def _met(decided: Sequence[Decided]) -> tuple[dict[Place, PermittedOutput], set[Place]]:
+def _met(decided: Sequence[CoalitionAnswer]) -> tuple[dict[Place, PermittedOutput], set[Place]]:
     """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
     permitted = met_outputs([each.asked for each in decided], [each.answer.outputs for each in decided])
     waiting = {place for each in decided for place in each.open}
@@ -117,13 +117,13 @@ def _met(decided: Sequence[Decided]) -> tuple[dict[Place, PermittedOutput], set[
                 waiting.add((asset, partition))
 
 
-def _parents(decided: Sequence[Decided]) -> dict[str, set[str]]:
+def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
     """The outputs of a step that each of its outputs is made from, also across a border."""
-    groups = [group for each in decided for group in each.pursuit.intent.body.classes]
+    groups = [group for each in decided for group in each.tracked.intent.body.classes]
     made = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
     parents: dict[str, set[str]] = {group.asset: set() for group in groups}
     for decision in decided:
-        intent = decision.pursuit.intent
+        intent = decision.tracked.intent
         crossed = crossed_by(decision.core, intent.id)
         for group in intent.body.classes:
             slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
@@ -133,10 +133,10 @@ def _parents(decided: Sequence[Decided]) -> dict[str, set[str]]:
 
 
 def _outcome(
-    decided: Sequence[Decided], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
+    decided: Sequence[CoalitionAnswer], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
 ) -> StepOutcome:
     unsettled = {each.answer.outcome for each in decided} & UNSETTLED
-    is_indivisible = decided[0].pursuit.together
+    is_indivisible = decided[0].tracked.together
     is_worth_waiting = not permitted or is_indivisible or any(each.is_expected for each in decided)
     if waiting and unsettled and is_worth_waiting:
         return "held" if "held" in unsettled else "defer"
@@ -232,14 +232,14 @@ def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
 
 
 def narrower_claims(
-    decided: Sequence[Decided], outputs: Sequence[PermittedOutput]
-) -> Iterator[tuple[Decided, tuple[Claim, ...]]]:
+    decided: Sequence[CoalitionAnswer], outputs: Sequence[PermittedOutput]
+) -> Iterator[tuple[CoalitionAnswer, tuple[Claim, ...]]]:
     """The permits that allow more than the meet, each with the claims that it has to have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
-        (each, each.pursuit.intent.body.classes, permit.body.claims)
+        (each, each.tracked.intent.body.classes, permit.body.claims)
         for each in decided
-        if (permit := each.pursuit.standing_permit) is not None
+        if (permit := each.tracked.standing_permit) is not None
     ]
     obligations: dict[str, tuple[Obligation, ...]] = {}
     for _, classes, claims in claimed:

@@ -17,22 +17,22 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
 from comity.node.core.intent_state import decode_state
-from comity.node.facts.answers import pursuit_of
+from comity.node.facts.answers import tracked_intent
 from comity.node.facts.assets import asset_id
 from comity.node.intents.deciding.filing import may_begin, resumable
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Share
-from comity.node.intents.drafting.shares import Part, drafted
+from comity.node.intents.drafting.shares import CoalitionDraft, drafted
 
 
-def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[Part]) -> None:
+def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDraft]) -> None:
     """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
 
     Raises:
         Refused: `not_found`, `permit_of_another_run`, `form_invalid`, `input_without_lineage`.
     """
     first = together(core, id_in_form(form.follows, "follows"))
-    groups = [group for linked in first for group in pursuit_of(*linked).intent.body.classes]
+    groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
     outputs = {group.asset for group in groups}
     if not all(may_begin(*linked, form.run) for linked in first):
         raise Refused("permit_of_another_run", "follows: this run has not asked for that intent")
@@ -60,8 +60,8 @@ def _changed(why: str) -> Refused:
 
 
 def continued(
-    core: CoalitionCore, form: StepForm, defaults: Defaults, parts: Sequence[Part]
-) -> Sequence[Part]:
+    core: CoalitionCore, form: StepForm, defaults: Defaults, parts: Sequence[CoalitionDraft]
+) -> Sequence[CoalitionDraft]:
     """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
     latest = parts
     while len(copies := _later_copies(latest[0])) > len(latest[0].form.column_copies):
@@ -72,7 +72,7 @@ def continued(
     return latest if is_open else parts
 
 
-def _later_copies(part: Part) -> list[ColumnCopy]:
+def _later_copies(part: CoalitionDraft) -> list[ColumnCopy]:
     """The copies that an equal step has found under today's policies. Another policy may call such a column plain."""
     core = part.core
     for row in core.store.intents(dedup=part.chosen.draft.dedup):
@@ -83,7 +83,7 @@ def _later_copies(part: Part) -> list[ColumnCopy]:
 
 
 def _has_same_policies(core: CoalitionCore, intent: bytes) -> bool:
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None or pursuit.permit is None:
+    tracked = core.requester.tracked(intent)
+    if tracked is None or tracked.permit is None:
         return False
-    return core.holdings.epochs[pursuit.permit.body.epoch].body.policies == core.holdings.epoch.body.policies
+    return core.holdings.epochs[tracked.permit.body.epoch].body.policies == core.holdings.epoch.body.policies

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.requester_events import Attested
+from comity.attestation.machines.requester_events import EvidenceArrived
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
@@ -43,8 +43,8 @@ def attestation(
     if challenges is None:
         is_recent = is_challenged(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
         challenges = core.challenges.ids if is_recent else ()
-    pursuit = core.requester.peek(intent)
-    before = pursuit.evidence() if pursuit is not None else None
+    tracked = core.requester.peek(intent)
+    before = tracked.evidence() if tracked is not None else None
     # A later time says which evidence is the newer one.
     at = max(now, before.header.at + 1) if before is not None else now
     try:
@@ -72,14 +72,14 @@ def replace_evidence(
 
     A permit is also replaced if it has lapsed, or if it names the key of another process.
     """
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None:
+    tracked = core.requester.tracked(intent)
+    if tracked is None:
         return
-    relied = pursuit.ask.body.relied if pursuit.ask is not None else ()
+    relied = tracked.ask.body.relied if tracked.ask is not None else ()
     before = next((each.body for each in core.holdings.get_all(relied, Attestation)), None)
     new = decode_body(written, Attestation)
     if before is None or (before.type, before.context) != (new.type, new.context):
         asks = True
     else:
-        asks = not pursuit.is_waiting() and (lapsed or before.context_key != new.context_key)
-    core.request(Attested(intent, written, asks))
+        asks = not tracked.is_waiting() and (lapsed or before.context_key != new.context_key)
+    core.request(EvidenceArrived(intent, written, asks))

@@ -17,12 +17,12 @@ import msgspec
 
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.explain import supposing
-from comity.attestation.judgement.inherited_classes import EVERY, Classed, inherited, packed, unpacked
+from comity.attestation.judgement.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.invalidation import against
-from comity.attestation.machines.vouching import Examiner, stated
+from comity.attestation.machines.vouching import VoucherChecker, stated
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Request
 from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
@@ -84,7 +84,7 @@ def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
     purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
     given = {each.name: getattr(step.form, each.name) for each in fields(StepForm)}
     whole = replace(Share(**given), purpose=purpose, purpose_known=is_known)
-    border = _Border(step, purpose)
+    border = _StepCrossings(step, purpose)
     for _ in range(ROUNDS_MAX):
         shares = {core: border.share(core, whole) for core in step.deciders}
         if not border.foresee(shares, defaults):
@@ -93,7 +93,7 @@ def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
     raise Refused("crossing_not_possible", said, 422, "run it in smaller parts: fewer assets in one step")
 
 
-class _Border:
+class _StepCrossings:
     """The data of one step as they cross."""
 
     def __init__(self, step: Division, purpose: str) -> None:
@@ -242,8 +242,8 @@ def _translated(core: CoalitionCore, vouched: Vouched) -> GovernanceState:
     return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
 
 
-def _examiner(core: CoalitionCore) -> Examiner:
-    return Examiner(core.holdings, governance_in(core), core.identity.member, core.clock.now())
+def _examiner(core: CoalitionCore) -> VoucherChecker:
+    return VoucherChecker(core.holdings, governance_in(core), core.identity.member, core.clock.now())
 
 
 def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
@@ -277,7 +277,7 @@ def _foreseen(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable
         yield group.asset, _Data(slots, state, _by_class(classed))
 
 
-def _by_class(classed: Classed) -> dict[str, frozenset[bytes]]:
+def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     """The keys of the columns of each class, without the assets in which the classes were given."""
     found: dict[str, frozenset[bytes]] = {}
     for (name, _), keys in classed.items():
@@ -324,7 +324,7 @@ def _crossed(
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
-    classed: Classed = defaultdict(set)
+    classed: ColumnsByLabel = defaultdict(set)
     state, said = data.state, dict[str, frozenset[bytes]]()
     if data.vouched is not None:
         here = _translated(core, data.vouched)

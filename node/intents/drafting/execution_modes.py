@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-from comity.attestation.judgement.case import Fault, Grants, Judgement
+from comity.attestation.judgement.case import AssumedNeeds, Fault, Judgement
 from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.client.problems import Refused
@@ -30,14 +30,14 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Mode, union
 from comity.protocol.deciding.ways import Way, least_harmful_first, way_in
 
-Tried: TypeAlias = tuple[WayTried, ...]
+WaysTried: TypeAlias = tuple[WayTried, ...]
 
 _STAGED: Final[tuple[Way, ...]] = ("staged",)
 _RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class ChosenDraft:
     """The draft of an intent in the chosen way, and every way that was considered, the least harmful first.
 
     `tried` is empty if there was nothing to choose.
@@ -45,10 +45,12 @@ class Chosen:
 
     draft: Draft
     way: Way
-    tried: Tried = ()
+    tried: WaysTried = ()
 
 
-def draft_least_harmful(core: CoalitionCore, form: StepForm, defaults: Defaults, tier: int = 0) -> Chosen:
+def draft_least_harmful(
+    core: CoalitionCore, form: StepForm, defaults: Defaults, tier: int = 0
+) -> ChosenDraft:
     """Write the intent of a step in the least harmful way that serves it.
 
     The choice is:
@@ -65,15 +67,15 @@ def draft_least_harmful(core: CoalitionCore, form: StepForm, defaults: Defaults,
         Refused: as `draft`.
     """
     if isinstance(form, Share) and form.way is not None:
-        return Chosen(draft(core, form, defaults, form.way), form.way)
+        return ChosenDraft(draft(core, form, defaults, form.way), form.way)
     ways = ways_that_serve(core, form, defaults)
     if ways == _STAGED:
-        return Chosen(draft(core, form, defaults), "staged")
+        return ChosenDraft(draft(core, form, defaults), "staged")
     drafts, lacking = _drafts(core, form, defaults, ways)
     for way, drafted in drafts.items():
         asked = _asked_for(core, drafted, form)
         if asked is not None:
-            return Chosen(drafted, way, tuple(decode_state(asked.state).ways))
+            return ChosenDraft(drafted, way, tuple(decode_state(asked.state).ways))
     granted = foreseen(core, form.context, tier)
     outcomes: dict[Way, WayTried] = {
         way: lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted) for way in ways
@@ -83,7 +85,7 @@ def draft_least_harmful(core: CoalitionCore, form: StepForm, defaults: Defaults,
         WayTried(way, said.outcome, chosen=way == chosen, causes=said.causes, needs=said.needs)
         for way, said in outcomes.items()
     )
-    return Chosen(drafts[chosen], chosen, tried)
+    return ChosenDraft(drafts[chosen], chosen, tried)
 
 
 def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> Way:
@@ -193,7 +195,7 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     return ways[-1]
 
 
-def _foreseen(core: CoalitionCore, way: Way, drafted: Draft, granted: Grants) -> WayTried:
+def _foreseen(core: CoalitionCore, way: Way, drafted: Draft, granted: AssumedNeeds) -> WayTried:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
     judgement = judge(replace(case_of(core, drafted), granted=granted))
     if isinstance(judgement, Fault):

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.policy.obligation_lint import obligations_of
-from comity.attestation.policy.rules import Written
+from comity.attestation.policy.rules import ParsedRule
 from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
@@ -73,9 +73,9 @@ def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
 
 
 @lru_cache(maxsize=16)
-def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, Written]]]:
+def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
     """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
-    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, Written]]]()
+    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in obligations_of(policy.rules, PolicyNames.of(policy, None)):
         name = demand.obligation.parameters.get("list")
         if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):

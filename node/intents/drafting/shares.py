@@ -12,18 +12,18 @@ from comity.node.intents.drafting.credentials_and_tickets import Defaults, defau
 from comity.node.intents.drafting.crossings import shares_of
 from comity.node.intents.drafting.deciding_coalitions import divided, newest_version
 from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
-from comity.node.intents.drafting.execution_modes import Chosen, draft_least_harmful, way_for_all
+from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, way_for_all
 from comity.protocol.deciding.ways import realm_of
 from comity.protocol.writing.identifiers import sha256
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class CoalitionDraft:
     """The draft of a step for one coalition."""
 
     core: CoalitionCore
     form: StepForm
-    chosen: Chosen
+    chosen: ChosenDraft
 
 
 def is_under_observation(core: CoalitionCore, form: StepForm) -> bool:
@@ -52,7 +52,7 @@ def shares(
     return shares_of(step, defaults) if step.deciders else {}
 
 
-def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[Part]:
+def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[CoalitionDraft]:
     """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
 
     Raises:
@@ -78,9 +78,9 @@ def shares_in_one_way(
     }
 
 
-def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> list[Part]:
+def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> list[CoalitionDraft]:
     parts = [
-        Part(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
+        CoalitionDraft(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
         for core, form in forms.items()
     ]
     if len(parts) <= 1:

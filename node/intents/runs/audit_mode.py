@@ -67,7 +67,7 @@ _STORE: Final = (
 )
 
 
-class Observer:
+class AuditModeCounter:
     """Counts the outcomes of steps under observation, each once for a run."""
 
     def __init__(self) -> None:

@@ -161,8 +161,8 @@ def withdraw_unwanted(core: CoalitionCore, whose: frozenset[str], intents: froze
     withdrawn: list[str] = []
     for intent in sorted(intents):
         for coalition, own in together(core, bytes.fromhex(intent)):
-            pursuit, row = coalition.requester.pursuit(own), coalition.store.intent(own)
-            if pursuit is None or row is None or pursuit.standing not in UNDECIDED or row.run not in whose:
+            tracked, row = coalition.requester.tracked(own), coalition.store.intent(own)
+            if tracked is None or row is None or tracked.standing not in UNDECIDED or row.run not in whose:
                 continue
             heir = heir_of.get(intent)
             if heir is not None:
@@ -183,10 +183,10 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     waited_for = {step.intent for held in held_runs(core) for step in held.steps}
     before = core.clock.now() - WAITED_FOR_S
     withdrawn: list[bytes] = []
-    for pursuit in () if core.is_set_back else core.requester.under_way():
-        intent = pursuit.intent
+    for tracked in () if core.is_set_back else core.requester.under_way():
+        intent = tracked.intent
         if (
-            pursuit.standing not in UNDECIDED
+            tracked.standing not in UNDECIDED
             or intent.header.at > before
             or together(core, intent.id)[0][1].hex() in waited_for
         ):
@@ -270,7 +270,7 @@ def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> S
 
 def _is_lost(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
-    lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.pursuit(own) is None)
+    lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.tracked(own) is None)
     return any(row is None or row.status != "withdrawn" for row in lost)
 
 
@@ -281,7 +281,7 @@ def _asked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, byt
 def _said(core: CoalitionCore, step: HeldStep) -> StepAnswer:
     if not step.intent:
         return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
-    if any(each.requester.pursuit(own) is None for each, own in _asked(core, step)):
+    if any(each.requester.tracked(own) is None for each, own in _asked(core, step)):
         # It was withdrawn in a process before this one.
         return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
     return answer(core, bytes.fromhex(step.intent))
@@ -294,11 +294,11 @@ def _is_here(core: CoalitionCore, step: HeldStep) -> bool:
 
 def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
-    pursuits = ((each, each.requester.pursuit(own)) for each, own in _asked(core, step))
+    tracked_intents = ((each, each.requester.tracked(own)) for each, own in _asked(core, step))
     return any(
-        is_overtaken(each, pursuit.intent)
-        for each, pursuit in pursuits
-        if pursuit is not None and pursuit.standing in UNDECIDED
+        is_overtaken(each, tracked.intent)
+        for each, tracked in tracked_intents
+        if tracked is not None and tracked.standing in UNDECIDED
     )
 
 

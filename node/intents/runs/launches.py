@@ -28,7 +28,7 @@ from comity.node.intents.deciding.decisions import answer, submit
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
-from comity.node.intents.drafting.shares import Part, drafted, is_under_observation
+from comity.node.intents.drafting.shares import CoalitionDraft, drafted, is_under_observation
 from comity.node.intents.runs import holding_runs
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.writing.encoding import pack
@@ -91,7 +91,7 @@ class RefusedRepeats:
             self._refused.popitem(last=False)
 
 
-def _basis(parts: Iterable[Part]) -> bytes:
+def _basis(parts: Iterable[CoalitionDraft]) -> bytes:
     return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
 
 
@@ -171,7 +171,7 @@ def submit_unit(
         known = (
             repeats.standing(parts[0].chosen.draft.dedup, core.clock.now(), _basis(parts)) if parts else None
         )
-        if known is None or parts[0].core.requester.pursuit(known.intent) is None:
+        if known is None or parts[0].core.requester.tracked(known.intent) is None:
             return submit(core, asked, defaults)
         said = answer(core, known.intent)
         term = TermForm(
@@ -224,7 +224,7 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding:
     steps: dict[str, StepAnswer] = {}
     for coalition in core.coalitions:
         for row in coalition.store.intents(run=run):
-            if row.step not in steps and coalition.requester.pursuit(row.intent) is not None:
+            if row.step not in steps and coalition.requester.tracked(row.intent) is not None:
                 steps[row.step] = answer(coalition, row.intent)
     if not steps:
         return RunStanding(run, "unknown")

@@ -36,10 +36,10 @@ from comity.node.facts.permit_use import (
     require_free_slot,
     require_within,
 )
-from comity.node.facts.salting import Permitted, hides_discarded, needs_salt
+from comity.node.facts.salting import PermittedIntent, hides_discarded, needs_salt
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.versions import verdicts_on, work_on
-from comity.node.intents.deciding.decisions import Linked, deciders_of
+from comity.node.intents.deciding.decisions import LinkedIntents, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.terms import cause_of
 from comity.node.messages.validation_errors import misfit
@@ -121,7 +121,7 @@ def _require_seal_of_start(form: ActuationForm) -> None:
         raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
 
 
-def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[Permitted], str]:
+def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[PermittedIntent], str]:
     """The step of a request in each of its coalitions, and its asset. Raises: Refused: `start_unknown`."""
     work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
     step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
@@ -152,7 +152,7 @@ def _require_salt(
         )
 
 
-def _deciders(core: CoalitionCore, form: ActuationForm | DiscardForm) -> Linked:
+def _deciders(core: CoalitionCore, form: ActuationForm | DiscardForm) -> LinkedIntents:
     return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
 
 

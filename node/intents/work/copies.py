@@ -25,7 +25,7 @@ from comity.attestation.machines.releasing import (
 from comity.attestation.policy.releases import checks_versions
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.copies import copy_causes, copy_request, results_in
-from comity.node.clearance.request import Request, Unmet
+from comity.node.clearance.request import Request, UnmetCondition
 from comity.node.client.forms import GovernanceForm, PublishedForm
 from comity.node.client.governance_forms import (
     EVERYBODY,
@@ -111,7 +111,7 @@ def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseA
 
 
 def _refuse_copy(
-    request: Request[Literal["copy"]], unmet: Sequence[Unmet], *, copying: bool
+    request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
 ) -> ReleaseAnswer:
     """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted."""
     ((core, version),) = request.versions

@@ -31,7 +31,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.record_limits import upgrade_hint
-from comity.node.facts.results import Made
+from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import (
     inputs_permitted,
     require_attested,
@@ -187,7 +187,7 @@ def _record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[st
         raise Refused("key_refused", "the giving of the keys cannot be recorded")
 
 
-def _stand_ins(core: CoalitionCore, version: Made) -> tuple[list[Made], bool]:
+def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
     """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
 
     A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
@@ -268,21 +268,21 @@ class KeyRequest(NamedTuple):
 
 
 @dataclass(slots=True)
-class Wanted:
+class InputKeys:
     """The wrapped keys of a step's own inputs, and the requests to other writers, each with its coalition."""
 
     wrapped: list[bytes] = field(default_factory=list[bytes])
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
-def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> Wanted:
+def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
     """Give a permitted step the keys of its own inputs, and sign the requests for the others.
 
     Raises:
         Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; or `permit_expired`, and then the
             members are being asked again.
     """
-    intent_id, wanted = id_in_form(form.intent, "intent"), Wanted()
+    intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
     answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
     if form.permit not in ("", answer.permit):
         raise Refused("permit_expired", "the intent is decided anew")
@@ -299,7 +299,7 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> Wanted:
             if output.group.asset in outputs
         ]
         require_attested(classes, form.recipient)
-        by_writer: defaultdict[tuple[CoalitionCore, str], list[Made]] = defaultdict(list)
+        by_writer: defaultdict[tuple[CoalitionCore, str], list[VersionRecord]] = defaultdict(list)
         for origin, version in inputs_permitted(coalition, intent, classes):
             if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
                 by_writer[origin, version.member].append(version)

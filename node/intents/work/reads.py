@@ -74,9 +74,9 @@ def _version_to_read(
     linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
     intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
     for coalition, intent_id in linked:
-        pursuit = coalition.requester.pursuit(intent_id)
-        if pursuit is not None:
-            intents[coalition] = pursuit.intent
+        tracked = coalition.requester.tracked(intent_id)
+        if tracked is not None:
+            intents[coalition] = tracked.intent
     if intents:
         return _decided_on(intents, asset, form.partition)
     newest = newest_heads(core.coalitions, asset, form.partition, read_in(core, form))

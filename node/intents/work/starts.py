@@ -109,7 +109,7 @@ def start_twin(core: CoalitionCore, form: StartForm) -> None:
     _write_starts(core, *_check_request(core, form, None))
 
 
-def _common_run(deciders: decisions.Linked) -> str:
+def _common_run(deciders: decisions.LinkedIntents) -> str:
     """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
     intents = (coalition.holdings.get(intent_id, Intent) for coalition, intent_id in deciders)
     runs = [intent.body.run.run for intent in intents if intent is not None]
@@ -166,12 +166,12 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
     one that has asked for the same. No other run may have begun, except those that this one resumes.
     """
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
-    pursuit = core.requester.pursuit(intent_id)
-    if pursuit is None:
+    tracked = core.requester.tracked(intent_id)
+    if tracked is None:
         raise Refused("not_found", f"no intent {intent_id.hex()[:16]} of this node", 404)
-    permit, intent, now = pursuit.standing_permit, pursuit.intent, core.clock.now()
+    permit, intent, now = tracked.standing_permit, tracked.intent, core.clock.now()
     if permit is None:
-        raise Refused("not_permitted", f"the intent's state is {pursuit.standing}")
+        raise Refused("not_permitted", f"the intent's state is {tracked.standing}")
     _require_listed(intent.body, permit.body, asset, form.partition)
     records = core.holdings.under(permit.id)
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)

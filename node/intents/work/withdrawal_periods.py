@@ -34,7 +34,7 @@ from comity.node.home import subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.lists import list_obligations
-from comity.node.store.rows import Filed, in_pages
+from comity.node.store.rows import FiledRecord, in_pages
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Start
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
@@ -213,7 +213,9 @@ def _read_filtered(core: CoalitionCore, progress: _Progress, list_version: _List
             yield
 
 
-def _add_filtered(core: CoalitionCore, progress: _Progress, list_version: _ListVersion, row: Filed) -> None:
+def _add_filtered(
+    core: CoalitionCore, progress: _Progress, list_version: _ListVersion, row: FiledRecord
+) -> None:
     """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return

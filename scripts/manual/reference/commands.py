@@ -12,7 +12,7 @@ import typer
 
 from comity.node.cli.app import app
 from comity.node.cli.terminal.errors import MEANINGS, STATUSES
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.overview import GROUPS
 from manual import ROOT
 from manual.markdown import prose, table
@@ -38,7 +38,7 @@ _PACKAGES: Final = ("node", "steps", "dagster_bridge")
 _VARIABLE: Final = re.compile(r'^\w+: Final = "COMITY_[A-Z_]+"', re.MULTILINE)
 _FOR_USERS: Final = "Environment variable: "
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![\w-])(--[a-z][a-z-]*|COMITY_[A-Z_]+|__[A-Z_]+)")
-_COMMON: Final = frozenset(Here.__dataclass_fields__)
+_COMMON: Final = frozenset(CommonOptions.__dataclass_fields__)
 _HEADER: Final = ("Argument or option", "Description")
 
 

@@ -63,7 +63,7 @@ from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
     LargeFile,
     ReadFile,
-    Written,
+    WriteContent,
     copy_of,
     opened_large,
     under_salt,
@@ -158,7 +158,7 @@ class AssetFolder:
                 )
         return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{ending}")
 
-    def write(self, path: Path, data: bytes | Written, *, through: Path | None = None) -> None:
+    def write(self, path: Path, data: bytes | WriteContent, *, through: Path | None = None) -> None:
         """Put a file in place at once: it is written beside its place, flushed to disk and renamed.
 
         Args:
@@ -232,7 +232,7 @@ class AssetFolder:
         except OSError as exc:
             raise FileError(f"{target} cannot be written: {exc.strerror}") from exc
 
-    def stage(self, path: Path, data: bytes | Written, salt: bytes = b"") -> tuple[Path, WriterLock]:
+    def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs.
 
         Raises:

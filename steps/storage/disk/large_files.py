@@ -23,7 +23,7 @@ LARGE_FILE_BYTES: Final = 16 * 1_048_576
 _WAITING_MAX: Final = 8
 """Most writes that wait to be hashed."""
 
-Written: TypeAlias = Callable[[BinaryIO], None]
+WriteContent: TypeAlias = Callable[[BinaryIO], None]
 """Writes the content of a file into the open file."""
 
 
@@ -46,7 +46,7 @@ class ReadFile:
         return self.data
 
     @property
-    def content(self) -> bytes | Written:
+    def content(self) -> bytes | WriteContent:
         """Its content for a copy."""
         return self.data
 
@@ -70,7 +70,7 @@ class LargeFile:
         return self.path
 
     @property
-    def content(self) -> bytes | Written:
+    def content(self) -> bytes | WriteContent:
         """Its content for a copy."""
         return copy_of(self.opened)
 
@@ -110,7 +110,7 @@ def opened_large(path: Path) -> OpenFile | None:
     return None
 
 
-def copy_of(source: OpenFile) -> Written:
+def copy_of(source: OpenFile) -> WriteContent:
     """Writes a copy of an open file."""
 
     def write(file: BinaryIO) -> None:
@@ -121,7 +121,7 @@ def copy_of(source: OpenFile) -> Written:
     return write
 
 
-class Hashing:
+class HashingWriter:
     """A file that is written, and hashed by another thread meanwhile, within a context."""
 
     def __init__(self, file: BinaryIO) -> None:

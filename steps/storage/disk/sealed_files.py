@@ -21,10 +21,10 @@ from comity.protocol.exchange.sealing import (
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
-    Hashing,
+    HashingWriter,
     LargeFile,
     ReadFile,
-    Written,
+    WriteContent,
     copy_of,
     under_salt,
 )
@@ -56,7 +56,7 @@ class SealedFile:
         return self.source if isinstance(self.source, bytes) else self.path
 
     @property
-    def content(self) -> bytes | Written:
+    def content(self) -> bytes | WriteContent:
         """Its content for a copy, still sealed."""
         return self.source if isinstance(self.source, bytes) else copy_of(self.source)
 
@@ -96,7 +96,7 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
 
     try:
         decryptor = ciphers().Cobblestone256Decryptor(key, context)
-        with Hashing(plain) as hashing:
+        with HashingWriter(plain) as hashing:
             for part in parts:
                 take(decryptor.update(part))
             take(decryptor.finalize())
@@ -167,7 +167,7 @@ def sealed_at(path: Path) -> SealedFile | None:
     return None
 
 
-def sealing(data: bytes, digest: str, heading: Heading, key: bytes, salt: bytes = b"") -> Written:
+def sealing(data: bytes, digest: str, heading: Heading, key: bytes, salt: bytes = b"") -> WriteContent:
     """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
 
     def write(file: BinaryIO) -> None:

@@ -17,7 +17,7 @@ from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.storage.declared_columns import Declared, require_declared
+from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
 from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
 from comity.steps.storage.duckdb import large as duckdb_large
 from comity.steps.storage.duckdb import versions as duckdb_versions
@@ -47,10 +47,10 @@ from comity.steps.storage.port import (
     TOGETHER_MAX,
     FileError,
     FileMissingError,
-    Found,
-    Measured,
+    MeasuredVersion,
     Slot,
     Storage,
+    StoredVersion,
 )
 from comity.steps.tables.duckdb_types import marked_as, quoted, require_whole_in_arrow
 from comity.steps.tables.formats import UnwritableError, unwritable
@@ -284,7 +284,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             duckdb_versions.add_staged(change.connection, slot, name, digest.digest, now_ms)
         return StagedTable(slot, name, digest)
 
-    def verify(self, staged: StagedTable, permitted: PermittedOutput, declared: Declared) -> Measured:
+    def verify(
+        self, staged: StagedTable, permitted: PermittedOutput, declared: DeclaredColumns
+    ) -> MeasuredVersion:
         from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 
         if staged.beyond is not None:
@@ -301,7 +303,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
         return _verified(staged, result_in(table), table, permitted, declared)
 
-    def describe(self, staged: StagedTable) -> Measured:
+    def describe(self, staged: StagedTable) -> MeasuredVersion:
         return _measured(staged, 0, [])
 
     def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
@@ -316,7 +318,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         self._sweep(slot, "")
         self.promote(slot, self.stage(slot, prepared), b"")
 
-    def finish(self, slot: Slot, staged: Found[KeptTable], sidecar: bytes) -> None:
+    def finish(self, slot: Slot, staged: StoredVersion[KeptTable], sidecar: bytes) -> None:
         name = staged.content.version.name
         with self._changed() as change:
             self._put_in_place(change, slot, name, sidecar)
@@ -361,7 +363,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 return True
         return False
 
-    def sweep(self, slot: Slot, staged: Found[KeptTable]) -> None:
+    def sweep(self, slot: Slot, staged: StoredVersion[KeptTable]) -> None:
         self._sweep(slot, staged.content.version.name)
 
     def _sweep(self, slot: Slot, name: str) -> None:
@@ -378,7 +380,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     def leave(self, staged: StagedTable) -> None:
         """Do nothing: the database does not record whether the writer of a staged version still runs."""
 
-    def find(self, slot: Slot, words: str) -> Found[KeptTable]:
+    def find(self, slot: Slot, words: str) -> StoredVersion[KeptTable]:
         kept = self.current(slot)
         if kept is None:
             raise FileMissingError(
@@ -386,9 +388,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
         return self._found(kept)
 
-    def _found(self, kept: KeptTable) -> Found[KeptTable]:
+    def _found(self, kept: KeptTable) -> StoredVersion[KeptTable]:
         digest, where = kept.digest, f"{kept.version.name} in {self.path}"
-        return Found(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
+        return StoredVersion(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
 
     def current(self, slot: Slot) -> KeptTable | None:
         """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
@@ -422,7 +424,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             ahead.read[slot] = found
             size += found.digest.size if found is not None else 0
 
-    def unfinished(self, slot: Slot) -> Iterator[Found[KeptTable]]:
+    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[KeptTable]]:
         """Small versions are read together, because opening the database takes longer than reading them.
 
         Versions that are gone or cannot be read are skipped.
@@ -535,16 +537,16 @@ def _staged(versions: list[Version]) -> list[Version]:
 
 
 def _verified(
-    staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: Declared
-) -> Measured:
+    staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: DeclaredColumns
+) -> MeasuredVersion:
     names = require_within(result, permitted)
     return replace(
         _measured(staged, len(table), names), subjects=require_declared(result, table.schema, declared)
     )
 
 
-def _measured(staged: StagedTable, rows: int, names: list[str]) -> Measured:
-    return Measured(staged.digest.digest, staged.digest.size, staged.digest.media_type, rows, names)
+def _measured(staged: StagedTable, rows: int, names: list[str]) -> MeasuredVersion:
+    return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, rows, names)
 
 
 def _now_ms() -> int:

@@ -11,7 +11,7 @@ from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
 from comity.steps.storage.duckdb.storage import DuckDBStorage, KeptTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import Found
+from comity.steps.storage.port import StoredVersion
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 
 
@@ -56,7 +56,7 @@ class DuckDB(Store):
             " (partner_assets(io_manager_key=...)), or from comity.Files with an exchange"
         )
 
-    def parsed(self, found: Found[KeptTable], *, partners: bool) -> object:
+    def parsed(self, found: StoredVersion[KeptTable], *, partners: bool) -> object:
         del partners
         return found.content.parsed()
 

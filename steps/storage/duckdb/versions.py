@@ -88,7 +88,7 @@ class Version:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class AssetView:
     """The view in which users of DuckDB find an asset."""
 
     schema: str
@@ -104,7 +104,7 @@ class Shown:
         return self.schema.casefold(), self.name.casefold()
 
 
-def shown_as(path: Sequence[str]) -> Shown:
+def shown_as(path: Sequence[str]) -> AssetView:
     """The schema and name of an asset's view. Two assets have different names, perhaps only in upper and lower case.
 
     Raises:
@@ -123,7 +123,7 @@ def shown_as(path: Sequence[str]) -> Shown:
             f"the asset {'/'.join(path)} would be shown in the schema {schema!r}, which is not for assets: give it"
             " another key"
         )
-    return Shown(schema, path[-1])
+    return AssetView(schema, path[-1])
 
 
 def table_of(name: str) -> str:
@@ -249,7 +249,7 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, m
         )
 
 
-def _is_taken(connection: Connection, shown: Shown, *, by_views: bool) -> bool:
+def _is_taken(connection: Connection, shown: AssetView, *, by_views: bool) -> bool:
     """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
     things = asked(
         connection,
@@ -258,7 +258,7 @@ def _is_taken(connection: Connection, shown: Shown, *, by_views: bool) -> bool:
         " WHERE database_name = current_database() AND NOT internal AND ?",
         by_views,
     )
-    return any(Shown(str(schema), str(name)).folded == shown.folded for schema, name in things)
+    return any(AssetView(str(schema), str(name)).folded == shown.folded for schema, name in things)
 
 
 def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:

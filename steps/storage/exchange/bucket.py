@@ -26,7 +26,7 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sidecar import salt_in
 from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
-from comity.steps.storage.disk.large_files import ReadFile, Written, under_salt
+from comity.steps.storage.disk.large_files import ReadFile, WriteContent, under_salt
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
 from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
@@ -78,7 +78,7 @@ class BucketExchange:
             files, root = self._opened()
             _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
 
-    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
         digest = digest_in(sidecar)
         if digest is None:
             raise FileError(
@@ -290,7 +290,7 @@ def _texts(value: object) -> Iterator[str]:
             yield from _texts(entry)
 
 
-def _send(files: Any, path: str, data: bytes | Written) -> None:
+def _send(files: Any, path: str, data: bytes | WriteContent) -> None:
     """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
     file = files.open(path, "wb", block_size=PIECE_BYTES)
     try:

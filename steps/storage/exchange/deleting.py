@@ -13,13 +13,13 @@ from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
 from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
-from comity.steps.storage.exchange.shared_locations import Shared
+from comity.steps.storage.exchange.shared_locations import SharedLocations
 from comity.steps.storage.generations import made_in
 from comity.steps.storage.port import FileError
 
 
 def delete_copies(
-    client: NodeClient, shared: Shared, names: Sequence[str], own: Path, old: Sequence[OldVersion]
+    client: NodeClient, shared: SharedLocations, names: Sequence[str], own: Path, old: Sequence[OldVersion]
 ) -> int:
     """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
 
@@ -50,7 +50,7 @@ def delete_copies(
 
 
 def _delete_everywhere(
-    shared: Shared, names: Sequence[str], old: Sequence[OldVersion]
+    shared: SharedLocations, names: Sequence[str], old: Sequence[OldVersion]
 ) -> Counter[OldVersion]:
     """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
     deleted, refusals = Counter[OldVersion](), list[FileError]()

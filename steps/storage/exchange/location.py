@@ -32,7 +32,7 @@ from comity.steps.storage.disk.asset_folder import (
     sidecar_of,
 )
 from comity.steps.storage.disk.file_system import PRIVATE
-from comity.steps.storage.disk.large_files import ReadFile, Written, copy_of, under_salt
+from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_of, under_salt
 from comity.steps.storage.disk.locks import alone_in
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
@@ -63,7 +63,7 @@ class Exchange(Protocol):
         """Look whether a copy could be written now, and write nothing. Raises: FileError: it could not."""
         ...
 
-    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
         """Replace a copy and its sidecar. Readers get the old version or the new one.
 
         Raises:
@@ -111,7 +111,7 @@ def name_of(path: Sequence[str], partition: str, ending: str) -> str:
 
 
 @contextlib.contextmanager
-def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | Written | None]:
+def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | WriteContent | None]:
     """Wait until nobody else copies an own file. Yields its content; None if a later version has replaced it meanwhile.
 
     Args:
@@ -141,7 +141,7 @@ def copying_alone(own: Path) -> Generator[None]:
         raise FileError(f"{own} cannot be copied: {exc.strerror}") from exc
 
 
-def _large(own: Path, sidecar: bytes) -> Written | None:
+def _large(own: Path, sidecar: bytes) -> WriteContent | None:
     """Writes a copy of the large file in a place; None if another version is there.
 
     Raises:
@@ -176,7 +176,7 @@ class FolderExchange:
                 f"{path} cannot be written: {nearest} is not a folder that this user may write to"
             )
 
-    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+    def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
         place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
         coming = _coming(path, digest) if digest is not None else None
         if coming is not None:

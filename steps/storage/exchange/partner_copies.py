@@ -45,12 +45,12 @@ from comity.steps.storage.disk.asset_folder import (
     results_folder,
     version_with,
 )
-from comity.steps.storage.disk.large_files import Written
+from comity.steps.storage.disk.large_files import WriteContent
 from comity.steps.storage.disk.locks import take_away
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
-from comity.steps.storage.exchange.shared_locations import Shared
+from comity.steps.storage.exchange.shared_locations import SharedLocations
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError
 
@@ -61,7 +61,7 @@ log = logging.getLogger("comity")
 
 
 @dataclass(frozen=True, slots=True)
-class GivenAway:
+class WildcardCopy:
     """An asset that partners can read because of a wildcard. `copy` is the file or folder that they read."""
 
     asset: str
@@ -80,7 +80,7 @@ class GivenAway:
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
+class CopyOutcome:
     """The outcome for the copies of one version.
 
     Attributes:
@@ -88,11 +88,11 @@ class Copied:
         refused: why some partners, or all, get no copy.
     """
 
-    given: GivenAway | None = None
+    given: WildcardCopy | None = None
     refused: Sequence[TermForm] = ()
 
 
-NOT_PUBLISHED: Final = Copied()
+NOT_PUBLISHED: Final = CopyOutcome()
 
 
 class CopyFailedError(FileError):
@@ -117,10 +117,10 @@ class PartnerCopies:
     name: str
     listed: str
     own: Path
-    shared: Shared
+    shared: SharedLocations
     group: bool = False
 
-    def make(self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes) -> Copied:
+    def make(self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes) -> CopyOutcome:
         """Make the copies that are released. Each release is on record before its copy is made.
 
         Args:
@@ -132,7 +132,7 @@ class PartnerCopies:
         local = all(isinstance(each, FolderExchange) for each in self.shared.locations.values())
         if not local:
             self._note(b"")
-        given: GivenAway | None = None
+        given: WildcardCopy | None = None
         refused: list[TermForm] = []
         old: set[OldVersion] = set()
         # A file is copied from its place only while it has this sidecar.
@@ -156,7 +156,7 @@ class PartnerCopies:
                 delete_copies(client, self.shared, [self.name], self.own, list(old))
         except (FileError, NodeError) as exc:
             log.warning("a copy of %s that is out of date may be left: %s", self.asset, exc)
-        return Copied(given, refused)
+        return CopyOutcome(given, refused)
 
     def note_due(self) -> None:
         """Have the next read of the asset make its copies again."""
@@ -250,7 +250,7 @@ class PartnerCopies:
             if _answer(client, ReleaseForm(actuation, member)).allowed:
                 raise self._failed(exc) from exc
 
-    def _write(self, exchange: Exchange, content: bytes | Written, sidecar: bytes) -> None:
+    def _write(self, exchange: Exchange, content: bytes | WriteContent, sidecar: bytes) -> None:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
@@ -282,7 +282,7 @@ class PartnerCopies:
                 return True
         return False
 
-    def _tell_published(self, client: NodeClient, actuation: str, exchange: Exchange) -> GivenAway | None:
+    def _tell_published(self, client: NodeClient, actuation: str, exchange: Exchange) -> WildcardCopy | None:
         """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
         wildcard, copy = self.pattern if "*" in self.pattern else "", exchange.where(self.listed)
         classes: Sequence[str] = ()
@@ -293,7 +293,7 @@ class PartnerCopies:
         except NodeError as exc:
             if wildcard:
                 log.warning("comity node doctor does not know that partners can read %s: %s", self.asset, exc)
-        return GivenAway(self.asset, wildcard, copy, classes) if wildcard else None
+        return WildcardCopy(self.asset, wildcard, copy, classes) if wildcard else None
 
     def _note_path(self) -> Path:
         return self.own.parent / NEXT_FOLDER / f"{self.own.name}{_NOTE_ENDING}"
@@ -342,7 +342,7 @@ def _digest(sidecar: bytes) -> bytes:
 
 
 def tell_not_copied(
-    client: NodeClient, form: RefusalForm, copies: Iterable[Copied]
+    client: NodeClient, form: RefusalForm, copies: Iterable[CopyOutcome]
 ) -> tuple[str, list[TermForm]]:
     """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
 

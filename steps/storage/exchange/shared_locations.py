@@ -31,7 +31,7 @@ class _UnsetError(ConfigError):
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class SharedLocations:
     """The locations that are shared with partners, by the member that reads there; `EVERYBODY` for one that all share.
 
     It is empty if no location is set.
@@ -103,7 +103,7 @@ def shared_locations(
     *,
     setting: str = "exchange",
     folder: Callable[[str], Path] = Path,
-) -> Shared:
+) -> SharedLocations:
     """Read the settings.
 
     Args:
@@ -128,7 +128,7 @@ def shared_locations(
             locations[member] = BucketExchange(where, _options_for(where, given))
         else:
             locations[member] = FolderExchange(folder(where))
-    return Shared(locations)
+    return SharedLocations(locations)
 
 
 def _options_for(address: str, options: Mapping[str, Any]) -> dict[str, Any]:

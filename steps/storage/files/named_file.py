@@ -11,14 +11,14 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared_columns import Declared
+from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.exchange.location import FolderExchange
 from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.port import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.storage.store import VERSIONS_MAX
 from comity.steps.tables.formats import UnwritableError
@@ -48,14 +48,16 @@ class NamedBytes(NamedTable):
 
     media_type: str
 
-    def verify(self, staged: StagedFile, permitted: PermittedOutput, declared: Declared) -> Measured:
+    def verify(
+        self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
+    ) -> MeasuredVersion:
         del declared  # only tables have declarations
         staged.require_unchanged()
         require_whole(permitted)
         return replace(self.describe(staged), seal=staged.seal, salted=bool(staged.prepared.salt))
 
-    def describe(self, staged: StagedFile) -> Measured:
-        return Measured(staged.digest, staged.size, self.media_type, 0, ())
+    def describe(self, staged: StagedFile) -> MeasuredVersion:
+        return MeasuredVersion(staged.digest, staged.size, self.media_type, 0, ())
 
 
 def require_whole(permitted: PermittedOutput) -> None:

@@ -48,11 +48,11 @@ _BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
 _PICKLE_BYTES: Final = 256
 """A sealed value begins within these first bytes of its pickle."""
 
-Told = Callable[[str, int, int], object]
+OnProgress = Callable[[str, int, int], object]
 
 
 @dataclass(slots=True)
-class Changed:
+class SealingResult:
     """The number of files that were changed and that needed no change, and why others were left."""
 
     changed: int = 0
@@ -67,9 +67,9 @@ class Sealer:
     client: NodeClient
     member: str
     secret: bytes = field(repr=False)
-    done: Changed = field(default_factory=Changed)
+    done: SealingResult = field(default_factory=SealingResult)
 
-    def seal(self, place: str, told: Told) -> Changed:
+    def seal(self, place: str, told: OnProgress) -> SealingResult:
         """Seal a folder or a bucket.
 
         Raises:
@@ -149,7 +149,7 @@ class Sealer:
 
 
 @contextmanager
-def _noted(done: Changed) -> Generator[None]:
+def _noted(done: SealingResult) -> Generator[None]:
     """A file that cannot be changed holds up no other."""
     try:
         yield
@@ -208,13 +208,13 @@ def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
     AssetFolder(path.parent, shared=False).write(path, write, through=partial)
 
 
-def unseal(place: str, secrets: Mapping[bytes, bytes], told: Told) -> Changed:
+def unseal(place: str, secrets: Mapping[bytes, bytes], told: OnProgress) -> SealingResult:
     """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
 
     Raises:
         ConfigError: there is no such folder.
     """
-    done = Changed()
+    done = SealingResult()
     paths = [each for each in files_below(_folder(place)) if not each.name.endswith((".part", ".partial"))]
     for number, path in enumerate(paths):
         told("unsealing", number, len(paths))

@@ -20,7 +20,7 @@ from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.column_names import groups_for, replaced_names
 from comity.steps.permits.obligations import as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared_columns import Declared, require_declared
+from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
 from comity.steps.storage.disk.asset_folder import (
     NEXT_MAX,
     AssetFolder,
@@ -32,7 +32,14 @@ from comity.steps.storage.disk.asset_folder import (
     read_whole,
     unfinished,
 )
-from comity.steps.storage.disk.large_files import Hashing, LargeFile, ReadFile, Written, copy_of, opened_large
+from comity.steps.storage.disk.large_files import (
+    HashingWriter,
+    LargeFile,
+    ReadFile,
+    WriteContent,
+    copy_of,
+    opened_large,
+)
 from comity.steps.storage.disk.local_paths import require_room
 from comity.steps.storage.disk.locks import WriterLock, take_away
 from comity.steps.storage.disk.sealed_files import (
@@ -48,10 +55,10 @@ from comity.steps.storage.port import (
     TOGETHER_BYTES,
     FileError,
     FileMissingError,
-    Found,
-    Measured,
+    MeasuredVersion,
     Slot,
     Storage,
+    StoredVersion,
     WrittenFile,
 )
 from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError, unwritable
@@ -80,7 +87,7 @@ class PreparedFile:
     data: bytes
     adopted: bool = False
     beyond: UnwritableError | None = None
-    parts: Written | None = None
+    parts: WriteContent | None = None
     restricted: Restricted | None = None
     sealed: tuple[Heading, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
@@ -172,10 +179,10 @@ class FormattedFile:
             raise FileError(f"{self.file.path} {NO_KEY}")
         return self.opened
 
-    def found(self, where: str, sidecar: bytes) -> Found[FormattedFile]:
+    def found(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
         file, sidecar = self.file, with_salt(sidecar, self.file.salt)
-        found: Found[FormattedFile] = Found(
+        found: StoredVersion[FormattedFile] = StoredVersion(
             self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form], salted=bool(file.salt)
         )
         if not isinstance(file, SealedFile):
@@ -298,7 +305,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def _staged_sealed(self, path: Path, prepared: PreparedFile, heading: Heading, key: bytes) -> StagedFile:
         """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
         plain = Plaintext(path, prepared.data)
-        with Hashing(plain) as hashing:
+        with HashingWriter(plain) as hashing:
             if prepared.parts is not None:
                 prepared.parts(cast("BinaryIO", hashing))
         data = plain.getvalue()
@@ -308,12 +315,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         beside, lock = self.place.stage(path, sealing(data, digest, heading, key, prepared.salt))
         return StagedFile(path, beside, replace(prepared, data=data), digest, lock, None, _state_of(beside))
 
-    def _staged_in_parts(self, path: Path, write: Written, salt: bytes) -> tuple[Path, WriterLock, LargeFile]:
+    def _staged_in_parts(
+        self, path: Path, write: WriteContent, salt: bytes
+    ) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
         found: list[str] = []
 
         def hashed(file: BinaryIO) -> None:
-            with Hashing(file) as hashing:
+            with HashingWriter(file) as hashing:
                 write(cast("BinaryIO", hashing))
             found.append(hashing.digest)
 
@@ -324,7 +333,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             lock.release()
             raise FileError(f"{beside} cannot be read: {exc.strerror}") from exc
 
-    def verify(self, staged: StagedFile, permitted: PermittedOutput, declared: Declared) -> Measured:
+    def verify(
+        self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
+    ) -> MeasuredVersion:
         from comity.steps.tables.arrow import check_names, described
         from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -354,7 +365,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 # All of it can be read.
                 pass
         names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
-        return Measured(
+        return MeasuredVersion(
             staged.digest,
             staged.size,
             MEDIA_TYPES[self.form],
@@ -365,8 +376,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             salted=bool(staged.prepared.salt),
         )
 
-    def describe(self, staged: StagedFile) -> Measured:
-        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
+    def describe(self, staged: StagedFile) -> MeasuredVersion:
+        return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
 
     def promote(self, slot: Slot, staged: StagedFile, sidecar: bytes) -> None:
         del slot
@@ -394,7 +405,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         self.place.finish(path)
         self.place.write(path, prepared.parts or prepared.data)
 
-    def find(self, slot: Slot, words: str) -> Found[FormattedFile]:
+    def find(self, slot: Slot, words: str) -> StoredVersion[FormattedFile]:
         path = self.path(slot)
         recovered = self.place.finish(path)
         file = self._read(path)
@@ -405,7 +416,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         found = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
         return replace(found, recovered=recovered)
 
-    def unfinished(self, slot: Slot) -> Iterator[Found[FormattedFile]]:
+    def unfinished(self, slot: Slot) -> Iterator[StoredVersion[FormattedFile]]:
         for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
             # Check this before the node is asked: a running writer may get its record only after the answer.
             is_left = is_over(beside, time.time())
@@ -416,7 +427,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def _read(self, path: Path) -> VersionFile | None:
         return read_whole(path) if self.form == "csv" else read_own(path)
 
-    def finish(self, slot: Slot, staged: Found[FormattedFile], sidecar: bytes) -> None:
+    def finish(self, slot: Slot, staged: StoredVersion[FormattedFile], sidecar: bytes) -> None:
         sidecar = with_salt(sidecar, staged.content.file.salt)
         if self._only_equals(slot, staged.content.file, sidecar):
             self.sweep(slot, staged)
@@ -434,7 +445,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         is_sealed_in_place = seal is not None and seal.endswith(made[1].content.digest)
         return there is not None and there.digest == file.digest and not is_sealed_in_place
 
-    def sweep(self, slot: Slot, staged: Found[FormattedFile]) -> None:
+    def sweep(self, slot: Slot, staged: StoredVersion[FormattedFile]) -> None:
         del slot
         if staged.content.is_left:
             with contextlib.suppress(OSError):

@@ -22,10 +22,15 @@ from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, R
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import Exchange, name_of
-from comity.steps.storage.exchange.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
-from comity.steps.storage.exchange.shared_locations import Locations, Shared, shared_locations
+from comity.steps.storage.exchange.partner_copies import (
+    NOT_PUBLISHED,
+    CopyOutcome,
+    PartnerCopies,
+    published_by,
+)
+from comity.steps.storage.exchange.shared_locations import Locations, SharedLocations, shared_locations
 from comity.steps.storage.files.storage import FilesStorage, FormattedFile
-from comity.steps.storage.port import FileError, FileMissingError, Found, Slot, WrittenFile, words_of
+from comity.steps.storage.port import FileError, FileMissingError, Slot, StoredVersion, WrittenFile, words_of
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 from comity.steps.tables.formats import FORMATS, Format
 
@@ -49,7 +54,7 @@ class PartnerInput:
     only: Mapping[Format, str] | None = None
     partners: bool = True
 
-    def find(self, partition: str) -> Found[FormattedFile]:
+    def find(self, partition: str) -> StoredVersion[FormattedFile]:
         # The partner decides about the format of its files.
         names = self.only or {
             form: name_of(self.name.split("/"), partition, form) for form in FORMATS.values()
@@ -128,7 +133,7 @@ class Files(Store):
         exchange = self._locations(self.read_from or self.exchange).of(name.partition("/")[0])
         return PartnerInput(name, exchange, self.partner_bytes_max)
 
-    def parsed(self, found: Found[FormattedFile], *, partners: bool) -> object:
+    def parsed(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadBounds, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -186,8 +191,8 @@ class Files(Store):
         )
 
     def copy_if_due(
-        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: Found[FormattedFile]
-    ) -> Copied:
+        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: StoredVersion[FormattedFile]
+    ) -> CopyOutcome:
         """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
         file = found.content.file
         # A version that was made in a preview or in another way is not for partners.
@@ -259,5 +264,5 @@ class Files(Store):
             except (FileError, ConfigError) as exc:
                 yield str(exc)
 
-    def _locations(self, value: Locations) -> Shared:
+    def _locations(self, value: Locations) -> SharedLocations:
         return shared_locations(value, self.exchange_options, folder=self._shared_folder)

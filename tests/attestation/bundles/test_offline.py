@@ -121,8 +121,8 @@ def test_foreign_record_is_named() -> None:
 def test_bundle_that_is_its_own_root() -> None:
     """A whole coalition of the forger's own, under the roots of the real one."""
     own = World((*sorted(STORY.world.members)[:3], "mallory.example"))
-    pursuit = own.decide(own[NORTH].intent("plain/a"))
-    target = own[NORTH].actuate(pursuit.permit.record)
+    tracked = own.decide(own[NORTH].intent("plain/a"))
+    target = own[NORTH].actuate(tracked.permit.record)
     from comity.attestation.bundles.exporting import export_bundle
 
     forged = export_bundle((target.id,), own[NORTH].holdings)
@@ -157,22 +157,22 @@ def test_vote_that_no_judgement_gives() -> None:
     """Three members sign what the rules do not give: signatures check, judging again does not."""
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("forbidden/a"))
+    tracked = world.decide(north.intent("forbidden/a"))
     from comity.attestation.judgement.tally import full_extents
     from comity.protocol.bodies.execution import Claim, Permit
     from comity.protocol.bodies.outcome import Mode, execute
 
-    full = full_extents(pursuit.intent.body)[0]
+    full = full_extents(tracked.intent.body)[0]
     votes = []
-    for name, vote in sorted(pursuit.votes.items())[:3]:
+    for name, vote in sorted(tracked.votes.items())[:3]:
         judgement = msgspec.structs.replace(vote.body.judgements[0], outcome=execute(full))
         bent = msgspec.structs.replace(vote.body, judgements=(judgement,), salt=NO_SALT)
-        votes.append(world[name].node.write("vote", bent, START, subject=(pursuit.intent.id,)))
-    state = pursuit.votes[NORTH].body.judgements[0].state
+        votes.append(world[name].node.write("vote", bent, START, subject=(tracked.intent.id,)))
+    state = tracked.votes[NORTH].body.judgements[0].state
     body = Permit(
         salt=NO_SALT,
-        intent=pursuit.intent.id,
-        ask=pursuit.ask.id,
+        intent=tracked.intent.id,
+        ask=tracked.ask.id,
         t=START,
         scope=world.genesis.id,
         epoch=world.genesis.id,
@@ -180,7 +180,7 @@ def test_vote_that_no_judgement_gives() -> None:
         votes=tuple(sorted(v.id for v in votes)),
         expires=START + 600,
     )
-    permit = north.node.write("permit", body, START, subject=(pursuit.intent.id,))
+    permit = north.node.write("permit", body, START, subject=(tracked.intent.id,))
     north.holdings.admit([*votes, permit])
     from comity.attestation.bundles.exporting import export_bundle
 
@@ -195,12 +195,12 @@ def test_vote_that_no_judgement_gives() -> None:
 def test_work_started_after_the_permit_ended() -> None:
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    made = north.actuate(pursuit.permit.record)
+    tracked = world.decide(north.intent("plain/a"))
+    made = north.actuate(tracked.permit.record)
     start = north.holdings.get(made_start(north, made))
     assert start is not None
     late = north.node.write(
-        "start", msgspec.structs.replace(start.body, salt=NO_SALT), pursuit.permit.body.expires + 1
+        "start", msgspec.structs.replace(start.body, salt=NO_SALT), tracked.permit.body.expires + 1
     )
     north.holdings.admit([late])
     body = north.holdings.get(made.id).body
@@ -233,8 +233,8 @@ def test_two_actuations_of_one_slot() -> None:
     north = world[NORTH]
     made = []
     for run in ("one", "two"):
-        pursuit = world.decide(north.intent("plain/a", run=run))
-        made.append(north.actuate(pursuit.permit.record).id)
+        tracked = world.decide(north.intent("plain/a", run=run))
+        made.append(north.actuate(tracked.permit.record).id)
     from comity.attestation.bundles.exporting import export_bundle
 
     bundle = export_bundle(made, north.holdings)

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 
 import made_evidence
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.deciding.evidence import PCRS, Quoted
 from made_tpm import MadeTpm
@@ -46,7 +46,7 @@ def samples(vectors):
 
 @pytest.fixture
 def amd(vectors):
-    return Given(T, None, ((vectors / "roots/amd_ask_ark_milan.pem").read_bytes(),))
+    return VerifierContext(T, None, ((vectors / "roots/amd_ask_ark_milan.pem").read_bytes(),))
 
 
 def hcl_of(sample):
@@ -64,15 +64,15 @@ def flipped(data, at):
 @pytest.mark.parametrize("version", NONCES)
 def test_a_sample_gets_tier_3_because_amd_vouches_for_its_tpm(samples, amd, version):
     sample = samples[version]
-    verdict = judged(sample, Given(T, NONCES[version], amd.endorsements))
+    verdict = judged(sample, VerifierContext(T, NONCES[version], amd.endorsements))
     assert verdict.tier == 3
     assert "which is the root of AMD" in " ".join(line.text for line in verdict.lines)
     pcrs = {f"pcr{n}": bytes.fromhex(sample["tpm_quote"]["pcrs"][n]) for n in PCRS}
     assert verdict.registers == {"pcr15": pcrs.pop("pcr15")}
     assert verdict.boot == {"measurement": hcl_of(sample)[0xB0:0xE0], **pcrs}
     assert verdict.firmware == "milan:4.0.24.219"
-    unsound(judged(sample, Given(T, NONCES[3 - version], amd.endorsements)), "nonce")
-    unsound(judged(sample, Given(T)), "chain", "missing")
+    unsound(judged(sample, VerifierContext(T, NONCES[3 - version], amd.endorsements)), "nonce")
+    unsound(judged(sample, VerifierContext(T)), "chain", "missing")
 
 
 def test_parts_of_two_machines_get_tier_0(samples, amd):

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comity.attestation.evidence.byte_readers import Cursor, dotted, items
-from comity.attestation.evidence.certificates import Pool, certificates_in, named, read_file
-from comity.attestation.evidence.chains import STEPS_MAX, Walk
+from comity.attestation.evidence.certificates import CertificatePool, certificates_in, named, read_file
+from comity.attestation.evidence.chains import STEPS_MAX, ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey, signs
 from comity.attestation.evidence.verdict import UnsoundError
 from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
@@ -28,7 +28,7 @@ BOTH = pem(ISSUER, TOP)
 
 def walked(*files, leaf=CERTIFICATE, root=ROOT):
     try:
-        return Walk(Pool(files), {root.digest}, T).chain(certificates_in(leaf)[0])
+        return ChainSearch(CertificatePool(files), {root.digest}, T).chain(certificates_in(leaf)[0])
     except UnsoundError as error:
         return error.line.text
 
@@ -208,7 +208,7 @@ def test_the_work_is_bounded():
 
 
 def test_a_walk_that_finds_no_issuer_counts_too():
-    walk, leaf = Walk(Pool([]), {ROOT.digest}, T), certificates_in(CERTIFICATE)[0]
+    walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), certificates_in(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
         with pytest.raises(UnsoundError) as raised:
             walk.chain(leaf)

@@ -9,10 +9,10 @@ from itertools import pairwise
 import pytest
 
 import made_evidence
-from comity.attestation.evidence.certificates import Pool, certificates_in
-from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.certificates import CertificatePool, certificates_in
+from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.needed_endorsements import needed
-from comity.attestation.evidence.verdict import Given, UnsoundError, firmware_lines, platform_of
+from comity.attestation.evidence.verdict import UnsoundError, VerifierContext, firmware_lines, platform_of
 from comity.attestation.evidence.verifying import platform_caveats, verify
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.evidence import Quoted
@@ -32,7 +32,11 @@ def chains(files, root, leaf):
     """By edition, the length of the chain or why there is none."""
     for edition in EDITIONS:
         try:
-            yield len(Walk(Pool(files), {root}, T, edition).chain(certificates_in(leaf)[0]).certificates)
+            yield len(
+                ChainSearch(CertificatePool(files), {root}, T, edition)
+                .chain(certificates_in(leaf)[0])
+                .certificates
+            )
         except UnsoundError as error:
             yield error.line.text
 
@@ -74,7 +78,7 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
         for end in ("", "_collateral.json")
     )
     found = [
-        verify("tdx", Quoted(report), Given(1_771_545_600, None, (collateral,), edition=each))
+        verify("tdx", Quoted(report), VerifierContext(1_771_545_600, None, (collateral,), edition=each))
         for each in EDITIONS
     ]
     assert [each.tier for each in found] == [2, 0]
@@ -97,14 +101,14 @@ def test_turin_is_named_by_the_eight_bytes_that_amd_wants(vectors):
         (vectors / name).read_bytes()
         for name in ("turin/turin_attestation_report.bin", "snp/milan2_vcek.der")
     )
-    assert verify("snp", Quoted(report), Given(T, None, (other,))).deciding.text.endswith(
+    assert verify("snp", Quoted(report), VerifierContext(T, None, (other,))).deciding.text.endswith(
         " 59790fb1c39f35c1."
     )
 
 
 def test_azures_tdx_is_called_unsupported():
     evidence = json.dumps({"version": 1, "hcl_report": "", "td_quote": "", "tpm_quote": {}}).encode()
-    assert "not supported" in verify("snp_vtpm", Quoted(evidence), Given(T)).deciding.text
+    assert "not supported" in verify("snp_vtpm", Quoted(evidence), VerifierContext(T)).deciding.text
 
 
 def test_the_files_of_other_machines_displace_none_that_the_evidence_needs():

@@ -7,7 +7,7 @@ import pytest
 
 from comity.attestation.evidence import nitro, snp, tdx
 from comity.attestation.evidence.certificates import certificates_in
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.deciding.evidence import Quoted
 
@@ -50,14 +50,16 @@ def report_of(vectors: Path, name: str) -> bytes:
 def test_a_sample_gets_its_tier(vectors, sample):
     name, files, t, tier, check, words = sample
     report = report_of(vectors, name)
-    given = Given(t or nitro.timestamp(report), None, tuple((vectors / file).read_bytes() for file in files))
+    given = VerifierContext(
+        t or nitro.timestamp(report), None, tuple((vectors / file).read_bytes() for file in files)
+    )
     kind = name.partition("/")[0]
     verdict = verify(kind, Quoted(report=report), given)
     assert (verdict.tier, verdict.deciding.check) == (tier, check)
     assert words in verdict.deciding.text
     if tier:
         assert any("which is the root of" in line.text for line in verdict.lines)
-        other = Given(given.t, b"another nonce", given.endorsements)
+        other = VerifierContext(given.t, b"another nonce", given.endorsements)
         assert verify(kind, Quoted(report=report), other).deciding.check == "nonce"
 
 
@@ -68,7 +70,7 @@ def test_the_table_names_every_file(vectors):
 
 
 def test_the_facts_of_a_genuine_report(vectors):
-    given = Given(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
+    given = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
     verdict = verify("snp", Quoted(report=report_of(vectors, "snp/milan_report.hex")), given)
     assert verdict.firmware == "milan:3.0.8.115"
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec.structs import replace
 
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.node.core.tpm_wrapping import wrapped
 from comity.protocol.deciding.evidence import PCRS, Quoted
@@ -29,7 +29,7 @@ ENDORSED = (ROOT.certificate,)
 
 
 def judged(quoted, *endorsements, nonce=NONCE, roots=frozenset({ROOT.digest})):
-    verdict = verify("tpm2", quoted, Given(T, nonce, (*ENDORSED, *endorsements), roots))
+    verdict = verify("tpm2", quoted, VerifierContext(T, nonce, (*ENDORSED, *endorsements), roots))
     assert "The verifier failed" not in verdict.deciding.text
     return verdict
 

@@ -11,8 +11,8 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import refuse
-from comity.attestation.judgement.adverse import Adverse, concerned_ids, weigh_adverse
-from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.adverse import AdverseEffects, concerned_ids, weigh_adverse
+from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
@@ -53,14 +53,16 @@ class Table:
         relied: Iterable[SignedRecord] = (),
         known: Iterable[SignedRecord] = (),
         observers: Iterable[str] = (),
-    ) -> Adverse:
+    ) -> AdverseEffects:
         return weigh_adverse(
             [self.verified(record) for record in candidates],
             self.intent,
             self.ask,
             {record.id: self.verified(record) for record in relied},
             {record.id: self.verified(record) for record in known},
-            Speakers(self.institute.holdings.epoch, self.world.taxonomy, frozenset(observers), self.links()),
+            ReportingRights(
+                self.institute.holdings.epoch, self.world.taxonomy, frozenset(observers), self.links()
+            ),
         )
 
     def links(self) -> dict[bytes, VerifiedRecord[Any]]:
@@ -143,9 +145,9 @@ def test_only_what_was_promoted_has_a_slot() -> None:
 
 
 def test_each_effect_by_itself_makes_another_judgement() -> None:
-    assert not Adverse().counts()
-    assert Adverse(struck={b"a": "revoked"}).counts()
-    assert Adverse(against={b"a": (refuse("observation_failed"),)}).counts()
+    assert not AdverseEffects().counts()
+    assert AdverseEffects(struck={b"a": "revoked"}).counts()
+    assert AdverseEffects(against={b"a": (refuse("observation_failed"),)}).counts()
 
 
 # Who takes back what
@@ -172,7 +174,7 @@ def test_what_was_decided_and_done_cannot_be_taken_back() -> None:
         assert done is not None
         member = table.world[done.member]
         for author in (member.owner, member.node):
-            assert table.weigh([taken_back(author, done.id)], [done.record]) == Adverse()
+            assert table.weigh([taken_back(author, done.id)], [done.record]) == AdverseEffects()
 
 
 def test_who_may_take_back_what_a_holder_signed() -> None:
@@ -194,20 +196,22 @@ def test_who_may_take_back_what_a_holder_signed() -> None:
         assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]).struck == {ticket.id: "revoked"}
         assert table.weigh([taken_back(author, ticket.id)], [ticket], links).struck == {ticket.id: "revoked"}
     for author in strangers:
-        assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]) == Adverse()
+        assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]) == AdverseEffects()
     above = taken_back(holders["operator/top"], ticket.id)
-    assert table.weigh([above], [ticket], [low]) == Adverse(), (
+    assert table.weigh([above], [ticket], [low]) == AdverseEffects(), (
         "the way upwards ends where a link is not at hand"
     )
-    assert table.weigh([taken_back(holders["agent/low"], top.id)], links) == Adverse(), "downwards only"
+    assert table.weigh([taken_back(holders["agent/low"], top.id)], links) == AdverseEffects(), (
+        "downwards only"
+    )
 
 
 def test_what_nobody_relies_on_is_not_concerned() -> None:
     table = Table()
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
-    assert table.weigh([record]) == Adverse()
-    assert table.weigh([record], known=[link]) == Adverse()
+    assert table.weigh([record]) == AdverseEffects()
+    assert table.weigh([record], known=[link]) == AdverseEffects()
 
 
 def test_one_record_acts_on_each_subject_that_it_names() -> None:
@@ -238,13 +242,13 @@ def test_a_node_takes_back_what_it_signed_itself() -> None:
     assert table.weigh([taken_back(table.institute.node, evidence.id)], [evidence]).struck == {
         evidence.id: "revoked"
     }
-    assert table.weigh([taken_back(other, evidence.id)], [evidence]) == Adverse()
+    assert table.weigh([taken_back(other, evidence.id)], [evidence]) == AdverseEffects()
 
 
 def test_a_certificate_that_is_not_at_hand_cannot_be_struck() -> None:
     table = Table()
     record = taken_back(table.institute.owner, table.institute.certificate.id)
-    assert table.weigh([record]) == Adverse()
+    assert table.weigh([record]) == AdverseEffects()
     assert table.weigh([record], known=[table.institute.certificate]).counts()
 
 
@@ -253,7 +257,7 @@ def test_a_certificate_that_is_not_at_hand_cannot_be_struck() -> None:
 
 def test_a_report_against_the_ask_changes_nothing() -> None:
     table = Table()
-    assert table.weigh([table.said_of(table.ask.id)]) == Adverse()
+    assert table.weigh([table.said_of(table.ask.id)]) == AdverseEffects()
 
 
 @pytest.mark.parametrize(
@@ -299,7 +303,7 @@ def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(outcome: 
     found = table.weigh([said], [passed])
     assert found.struck == {passed.id: outcome}
     assert not found.against
-    assert table.weigh([table.said_of(passed.id, SOUTH, outcome)], [passed]) == Adverse()
+    assert table.weigh([table.said_of(passed.id, SOUTH, outcome)], [passed]) == AdverseEffects()
 
 
 def test_several_reports_are_all_told() -> None:
@@ -317,7 +321,7 @@ def test_adverse_record_without_an_outcome_does_nothing() -> None:
     table = Table()
     body = Misbehaviour(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
     record = table.institute.node.write("misbehaviour", body, START, subject=(table.intent.id,))
-    assert table.weigh([record]) == Adverse()
+    assert table.weigh([record]) == AdverseEffects()
 
 
 def test_adverse_record_that_is_relied_on_acts_and_is_not_named() -> None:
@@ -401,7 +405,7 @@ def test_rivals_strike_each_other_whether_relied_on_or_held() -> None:
     assert (held.struck, held.ids, dict(held.added)) == (both, (two.id,), {})
     relied = table.weigh([], [one, two])
     assert (relied.struck, relied.ids) == (both, ())
-    assert table.weigh([one], [one]) == Adverse(), "nothing is its own rival"
+    assert table.weigh([one], [one]) == AdverseEffects(), "nothing is its own rival"
 
 
 def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse() -> None:
@@ -410,11 +414,11 @@ def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse() -
     old, new = south.owner_policy(3), south.owner_policy(4)
     found = table.weigh([new], [old])
     assert (found.struck, found.ids, set(found.added)) == ({old.id: "superseded"}, (new.id,), {new.id})
-    assert table.weigh([old], [new]) == Adverse()
+    assert table.weigh([old], [new]) == AdverseEffects()
     within = table.weigh([], [old, new])
     assert (within.struck, within.ids) == ({old.id: "superseded"}, ())
     of_another = table.world[NORTH].owner_policy(9)
-    assert table.weigh([of_another], [old]) == Adverse()
+    assert table.weigh([of_another], [old]) == AdverseEffects()
 
 
 def test_older_owner_policy_that_was_revoked_stays_revoked() -> None:
@@ -439,8 +443,8 @@ def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place() -> No
         named = south.owner.write(
             "credential", msgspec.structs.replace(body, salt=NO_SALT), START, name="owner", number=number
         )
-        assert table.weigh([policy], [named]) == Adverse()
-        assert table.weigh([named], [policy]) == Adverse()
+        assert table.weigh([policy], [named]) == AdverseEffects()
+        assert table.weigh([named], [policy]) == AdverseEffects()
 
 
 def test_adverse_records_are_no_rivals() -> None:
@@ -475,8 +479,8 @@ def test_only_governance_has_numbers_that_say_what_stands() -> None:
         )
         for attempt in (2, 3)
     ]
-    assert table.weigh([], twins) == Adverse()
-    assert table.weigh(twins[1:], twins[:1]) == Adverse()
+    assert table.weigh([], twins) == AdverseEffects()
+    assert table.weigh(twins[1:], twins[:1]) == AdverseEffects()
 
 
 def test_two_of_one_slot_strike_each_other() -> None:

@@ -12,7 +12,7 @@ import pytest
 from altered import headed
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.tally import (
-    Permitted,
+    PermittedByQuorum,
     RefusedByQuorum,
     Undecided,
     countable,
@@ -172,7 +172,7 @@ def test_a_vote_is_for_one_round_epoch_and_engine(changes: dict[str, Any], code:
     vote = count.vote(SOUTH, **changes)
     assert count.problem(vote) == code
     others = [count.vote(name) for name in (NORTH, BOARD)]
-    assert isinstance(count.tally(vote, *others), Permitted if code is None else Undecided)
+    assert isinstance(count.tally(vote, *others), PermittedByQuorum if code is None else Undecided)
     assert count.permit(vote, *others) == code
     refusing = {**changes, "judgements": (REFUSES,) * len(changes.get("judgements", (ALLOWS,)))}
     against = [count.vote(SOUTH, **refusing), *(count.vote(name, REFUSES) for name in (NORTH, BOARD))]
@@ -304,7 +304,7 @@ def test_who_refuses_one_class_refuses_not_all() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, REFUSES, ALLOWS) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert [claim.index for claim in found.claims] == [1]
     assert count.refusal(*votes) == "claim_unsupported"
 
@@ -335,7 +335,7 @@ def test_the_claim_of_agreeing_votes_is_carried_by_owners_and_the_first_names() 
     count = Count()
     votes = [count.vote(name, says(live=(SOUTH,))) for name in FOUR]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert {vote.member for vote in found.votes} == {SOUTH, *sorted(set(FOUR) - {SOUTH})[:2]}
     assert found.claims[0].live == (SOUTH,)
     assert [vote.id for vote in found.votes] == sorted(vote.id for vote in found.votes)
@@ -347,7 +347,7 @@ def test_as_many_votes_carry_a_claim_as_there_are_live_owners() -> None:
     everybody = tuple(sorted(FOUR))
     votes = [count.vote(name, says(live=everybody)) for name in FOUR]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert len(found.votes) == 4
     silent = count.tally(*votes[:3])
     assert isinstance(silent, Undecided)
@@ -360,7 +360,7 @@ def test_an_owner_of_any_class_is_among_the_voters() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, ALLOWS, says(live=(SOUTH,))) for name in FOUR]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert SOUTH in {vote.member for vote in found.votes}
     assert [claim.index for claim in found.claims] == [0, 1]
 
@@ -371,11 +371,11 @@ def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports() -> 
     less = count.vote(BOARD, says(Mode.RESTRICT, ((0, 1),)))
     allowing = [count.vote(name) for name in (NORTH, SOUTH, INSTITUTE)]
     found = count.tally(less, *allowing)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert found.claims[0].mode is Mode.EXECUTE
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
     narrow = count.tally(less, *allowing[:2])
-    assert isinstance(narrow, Permitted)
+    assert isinstance(narrow, PermittedByQuorum)
     assert (narrow.claims[0].mode, narrow.claims[0].extent.columns) == (Mode.RESTRICT, ((0, 1),))
 
 
@@ -394,7 +394,7 @@ def test_one_that_allows_less_does_not_lessen_what_the_others_allow(odd: str, wo
     count = Count()
     votes = [count.vote(name, worse if name == odd else ALLOWS) for name in FOUR]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert (found.claims[0].mode, found.claims[0].extent, found.claims[0].obligations) == (
         Mode.EXECUTE,
         WHOLE,
@@ -409,7 +409,7 @@ def test_more_columns_before_fewer_obligations() -> None:
     found = count.tally(
         count.vote(NORTH, wide), count.vote(SOUTH, wide), count.vote(BOARD, narrow), count.vote(INSTITUTE)
     )
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
 
 
@@ -418,7 +418,7 @@ def test_where_a_quorum_needs_all_votes_all_are_tried() -> None:
     count = Count()
     votes = [count.vote(name, says(live=(FOUR[(n + 1) % 4],))) for n, name in enumerate(FOUR)]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert len(found.votes) == 4
     assert found.claims[0].live == tuple(sorted(FOUR))
 
@@ -435,7 +435,7 @@ def test_a_claim_ends_with_its_first_vote() -> None:
     count = Count()
     votes = [count.vote(name, expires=START + 600 - n) for n, name in enumerate((NORTH, SOUTH, BOARD))]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert found.expires == START + 598
     assert count.permit(*votes, expires=START + 598) is None
     assert count.permit(*votes, expires=START + 599) == "permit_wrong"
@@ -447,7 +447,7 @@ def test_of_equal_claims_the_smallest_certificate_is_kept() -> None:
     judgements = [msgspec.structs.replace(ALLOWS, weight=400_000 + n) for n in range(4)]
     votes = [count.vote(name, judgement) for name, judgement in zip(sorted(FOUR), judgements, strict=True)]
     found = count.tally(*votes)
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert {vote.id for vote in found.votes} == {vote.id for vote in votes[:3]}
 
 
@@ -455,14 +455,14 @@ def test_owners_that_are_no_voters_make_a_certificate_no_larger() -> None:
     count = Count(classes=2)
     gone = says(live=(BOARD, NORTH, SOUTH, "gone.example"))
     found = count.tally(*(count.vote(name, ALLOWS, gone) for name in FOUR))
-    assert isinstance(found, Permitted)
+    assert isinstance(found, PermittedByQuorum)
     assert [claim.index for claim in found.claims] == [0]
     assert {vote.member for vote in found.votes} == {BOARD, NORTH, SOUTH}
 
 
 def test_who_is_alone_decides_alone() -> None:
     count = Count(members=(NORTH,))
-    assert isinstance(count.tally(count.vote(NORTH)), Permitted)
+    assert isinstance(count.tally(count.vote(NORTH)), PermittedByQuorum)
     assert isinstance(count.tally(), Undecided)
     assert count.permit(count.vote(NORTH)) is None
     assert isinstance(count.tally(count.vote(NORTH, REFUSES)), RefusedByQuorum)

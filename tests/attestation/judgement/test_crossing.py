@@ -25,8 +25,8 @@ def world() -> World:
 
 
 def test_nobody_vouches_for_the_asset_of_another_member(world: World) -> None:
-    pursuit = decided(world, crossing(SOUTH, asset=f"{SOUTH}/plain/read"))
-    assert (pursuit.standing, [cause.code for cause in pursuit.causes]) == ("refused", ["not_the_writer"])
+    tracked = decided(world, crossing(SOUTH, asset=f"{SOUTH}/plain/read"))
+    assert (tracked.standing, [cause.code for cause in tracked.causes]) == ("refused", ["not_the_writer"])
 
 
 def test_the_owners_of_a_crossing_own_the_output(world: World) -> None:
@@ -35,8 +35,8 @@ def test_the_owners_of_a_crossing_own_the_output(world: World) -> None:
 
 
 def test_an_owner_that_is_a_member_has_to_consent(world: World) -> None:
-    pursuit = decided(world, crossing(SOUTH, OUTSIDE), down=(SOUTH,))
-    assert [(need.code, need.parameters) for need in pursuit.needs] == [("consent", {"member": SOUTH})]
+    tracked = decided(world, crossing(SOUTH, OUTSIDE), down=(SOUTH,))
+    assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": SOUTH})]
 
 
 @pytest.mark.parametrize(

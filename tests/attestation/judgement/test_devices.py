@@ -15,12 +15,12 @@ import made_evidence
 from asked import Asked
 from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, signed
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import Grants
+from comity.attestation.judgement.case import AssumedNeeds
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.explain import explain
 from comity.attestation.machines.requester import EVIDENCE_WAIT_S
 from comity.attestation.machines.requester_events import (
-    Attested,
+    EvidenceArrived,
     IntentFiled,
     NewsArrived,
     SendAsk,
@@ -194,7 +194,7 @@ def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bou
     asked.relied += [asked.institute.evidence(asked.intent.record), *challenges(asked.world, TWO)]
     assert asked.codes() == {"evidence_old"}
     assert [[need.code for need in lift] for lift in explain(asked.case()).lifts] == [["fresh"]]
-    assert asked.codes(granted=Grants(tier=3)) == {"evidence_old"}
+    assert asked.codes(granted=AssumedNeeds(tier=3)) == {"evidence_old"}
 
 
 def test_a_coalition_of_one_is_never_fresh() -> None:
@@ -297,10 +297,10 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         )
         news = institute.requester.handle(START + 2, NewsArrived((NORTH,)))
         assert not any(isinstance(each, SendAsk) for each in (*filed, *news))
-        event = Attested(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
+        event = EvidenceArrived(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
         now = START + (3 if comes else EVIDENCE_WAIT_S)
         world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())
-        assert institute.requester.pursuit(intent.id).permit.body.claims[0].state.tier == (3 if comes else 1)
+        assert institute.requester.tracked(intent.id).permit.body.claims[0].state.tier == (3 if comes else 1)
 
 
 def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:

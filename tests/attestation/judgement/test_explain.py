@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from comity.attestation.judgement import explain as explaining
-from comity.attestation.judgement.case import Case, Fault, Grants
+from comity.attestation.judgement.case import AssumedNeeds, Case, Fault
 from comity.attestation.judgement.explain import Explanation, explain, grant, supposing
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.records_for_ask import gather
@@ -188,7 +188,7 @@ unless {{ context.approvals.contains("{name}") }};
 """
         for name in names
     )
-    judged: list[Grants] = []
+    judged: list[AssumedNeeds] = []
 
     def counted(case: Case) -> Any:
         judged.append(case.granted)
@@ -224,5 +224,5 @@ def test_the_highest_tier_is_supposed() -> None:
 def test_a_supposition_never_reaches_a_vote() -> None:
     world = World()
     case = case_of(world, world[INSTITUTE].intent("pooled"))
-    assert case.granted == Grants()
+    assert case.granted == AssumedNeeds()
     assert msgspec.json.encode(judge(case).working) == msgspec.json.encode(explain(case).judgement.working)

@@ -78,10 +78,10 @@ class Clinic:
         return kept(group, self.judged(group)[0])
 
     def case(self, group: ItemClass) -> Any:
-        pursuit = self.world.decide(self.intent(group))
-        holdings = self.world[pursuit.intent.member].holdings
-        relied = gather(pursuit.intent, holdings, START, ()).all()
-        return build_case(holdings.governance(), holdings, pursuit.intent, pursuit.ask, relied)
+        tracked = self.world.decide(self.intent(group))
+        holdings = self.world[tracked.intent.member].holdings
+        relied = gather(tracked.intent, holdings, START, ()).all()
+        return build_case(holdings.governance(), holdings, tracked.intent, tracked.ask, relied)
 
 
 def output(name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any) -> ItemClass:
@@ -247,9 +247,9 @@ def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> 
     revocation = world[NORTH].revoke(release.id)
     world.tell(revocation, only=[NORTH])
     # The institute still relies on the release. Even a step that leaves the column out would lose its class.
-    pursuit = world.decide(clinic.intent(output("out/z", (), pooled, by=INSTITUTE)))
+    tracked = world.decide(clinic.intent(output("out/z", (), pooled, by=INSTITUTE)))
     assert "release_struck" in {
-        cause.code for cause in pursuit.votes[NORTH].body.judgements[0].outcome.causes
+        cause.code for cause in tracked.votes[NORTH].body.judgements[0].outcome.causes
     }
     world.tell(revocation)
     assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]

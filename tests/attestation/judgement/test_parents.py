@@ -28,9 +28,9 @@ def making(*names: str, **parents: tuple[int, ...]) -> tuple[ItemClass, ...]:
 
 
 def judged(world: World, *groups: ItemClass) -> tuple[Any, tuple[ClassJudgement, ...]]:
-    pursuit = world.decide(world[NORTH].intent(groups=groups))
-    vote = next(iter(pursuit.votes.values()))
-    return pursuit, vote.body.judgements
+    tracked = world.decide(world[NORTH].intent(groups=groups))
+    vote = next(iter(tracked.votes.values()))
+    return tracked, vote.body.judgements
 
 
 def test_a_child_keeps_the_data_class_of_its_parent() -> None:
@@ -46,12 +46,12 @@ def test_obligations_of_a_parent_restrict_its_child() -> None:
 
 
 def test_nothing_is_made_from_a_refused_parent() -> None:
-    pursuit, judgements = judged(
+    tracked, judgements = judged(
         World(), *making("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,))
     )
     assert [each.outcome.mode for each in judgements] == [Mode.REFUSE, Mode.REFUSE, Mode.REFUSE, Mode.EXECUTE]
     assert "parent_refused" in {cause.code for cause in judgements[1].outcome.causes}
-    assert [claim.index for claim in pursuit.permit.body.claims] == [3]
+    assert [claim.index for claim in tracked.permit.body.claims] == [3]
 
 
 def test_a_child_waits_for_what_its_parent_needs() -> None:
@@ -83,9 +83,9 @@ def test_the_record_of_a_child_names_its_parent_and_nothing_else(
     permits = [permit_of(world, north.intent(groups=groups, run=run)) for run in ("run-1", "run-2")]
     child = north.actuate(permits[1], 1, inputs=(north.actuate(permits[permit], index).id,))
     share(world, NORTH, INSTITUTE)
-    pursuit = world.decide(institute.intent("plain/read", inputs=(child.id,)))
-    assert pursuit.standing == standing
-    assert {cause.code for cause in pursuit.causes} <= {"lineage_wrong"}
+    tracked = world.decide(institute.intent("plain/read", inputs=(child.id,)))
+    assert tracked.standing == standing
+    assert {cause.code for cause in tracked.causes} <= {"lineage_wrong"}
 
 
 def test_a_bundle_has_the_parents() -> None:

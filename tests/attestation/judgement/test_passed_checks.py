@@ -22,8 +22,8 @@ unless { context.input_checks.contains("released:row_count") };
 
 def asked(world: World, inputs: tuple[bytes, ...], run: str) -> Any:
     """What the board finds of a work on the inputs."""
-    pursuit = world.decide(world[INSTITUTE].intent("survival", inputs=inputs, run=run))
-    return pursuit.votes[BOARD].body.judgements[0].outcome
+    tracked = world.decide(world[INSTITUTE].intent("survival", inputs=inputs, run=run))
+    return tracked.votes[BOARD].body.judgements[0].outcome
 
 
 def story(**policy: Any) -> tuple[World, bytes, bytes]:
@@ -96,8 +96,8 @@ def test_a_name_that_is_too_long_is_left_out_and_harms_nobody() -> None:
     group = ItemClass(asset=f"{INSTITUTE}/{path}", items=(Item(generation=1),))
     made = institute.actuate(permit_of(world, institute.intent(groups=(group,))))
     institute.holdings.admit([institute.checked(made.id, "y" * 200), institute.checked(made.id, "z")])
-    pursuit = world.decide(institute.intent("plain/a", inputs=(made.id,), run="2"))
-    assert pursuit.standing == "permitted"
+    tracked = world.decide(institute.intent("plain/a", inputs=(made.id,), run="2"))
+    assert tracked.standing == "permitted"
 
 
 @pytest.mark.parametrize("kind", ["observation", "verification"])

@@ -74,8 +74,8 @@ def story():
     return told()
 
 
-def codes(pursuit):
-    return pursuit.standing, {cause.code for cause in pursuit.causes} - {"not_admitted"}
+def codes(tracked):
+    return tracked.standing, {cause.code for cause in tracked.causes} - {"not_admitted"}
 
 
 MISSING = ("deferred", {"voucher_missing"})

@@ -30,8 +30,8 @@ class Said:
     def __init__(self) -> None:
         self.world = World()
         self.institute = self.world[INSTITUTE]
-        self.pursuit = self.world.decide(self.institute.intent("plain/a"))
-        self.vote: VerifiedRecord[Any] = self.pursuit.votes[SOUTH]
+        self.tracked = self.world.decide(self.institute.intent("plain/a"))
+        self.vote: VerifiedRecord[Any] = self.tracked.votes[SOUTH]
 
     def held(self, record: SignedRecord) -> VerifiedRecord[Any]:
         self.institute.holdings.admit([record])
@@ -47,7 +47,7 @@ class Said:
 
     def another_ask(self, by: Author | None = None, **changes: Any) -> SignedRecord:
         body = msgspec.structs.replace(
-            self.pursuit.ask.body, **{"salt": NO_SALT, "relied": (sha256(b"x"),), **changes}
+            self.tracked.ask.body, **{"salt": NO_SALT, "relied": (sha256(b"x"),), **changes}
         )
         return (by or self.institute.node).write("ask", body, START, subject=(body.intent,))
 
@@ -78,7 +78,7 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other() -> None:
     said = Said()
     twins = [
         (said.vote, said.held(said.another_vote())),
-        (said.pursuit.ask, said.held(said.another_ask())),
+        (said.tracked.ask, said.held(said.another_ask())),
         tuple(
             said.held(
                 said.institute.actuate(permit_of(said.world, said.institute.intent("plain/b", run=run)))
@@ -97,7 +97,7 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other() -> None:
         assert accused_by(body) == {one.member}
         proof = said.world[NORTH].node.write("misbehaviour", body, START, subject=(one.id, other.id))
         assert [r.id for r in holdings_of(said.world).admit([proof]).admitted] == [proof.id]
-    assert proof_of(said.vote, said.pursuit.ask) is None
+    assert proof_of(said.vote, said.tracked.ask) is None
 
 
 @pytest.mark.parametrize("name", ["t", "intent", "scope", "key", "member", "kind"])
@@ -173,7 +173,7 @@ def test_what_is_noticed_does_not_depend_on_the_order() -> None:
     said = Said()
     votes = [said.vote.record, said.another_vote()]
     proof = said.proof(*votes)
-    everything = [said.pursuit.intent.record, said.pursuit.ask.record, *votes]
+    everything = [said.tracked.intent.record, said.tracked.ask.record, *votes]
     for ordered in permutations(everything):
         holdings = holdings_of(said.world)
         holdings.admit(ordered)
@@ -257,7 +257,7 @@ def test_two_of_the_largest_fit_into_a_proof() -> None:
     assert made is not None
     largest = {
         "vote": (said.vote, said.world[SOUTH]),
-        "ask": (said.pursuit.ask, institute),
+        "ask": (said.tracked.ask, institute),
         "actuation": (made, institute),
     }
     for kind, (record, author) in largest.items():

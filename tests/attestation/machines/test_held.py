@@ -8,7 +8,7 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.pending_intent import Pursuit, Standing
+from comity.attestation.machines.pending_intent import Standing, TrackedIntent
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester import RETURNS_MAX, Requester
 from comity.attestation.machines.requester_events import (
@@ -16,13 +16,13 @@ from comity.attestation.machines.requester_events import (
     Effect,
     Event,
     IntentFiled,
+    IntentWithdrawn,
     NewsArrived,
     SendAsk,
-    Settled,
+    StandingChanged,
     StoreOwn,
     TimePassed,
     WakeAt,
-    Withdrawn,
 )
 from comity.attestation.machines.voter import Voter
 from comity.protocol.bodies.execution import Ask, Observation
@@ -63,7 +63,7 @@ class Waiting:
                     self.stored.extend(records)
                 case WakeAt(at):
                     self.wakes.append(at)
-                case Settled(_, standing):
+                case StandingChanged(_, standing):
                     self.settled.append(standing)
                 case SendAsk():
                     self.asked.append(self.now - START)
@@ -79,13 +79,13 @@ class Waiting:
             self.tell(TimePassed())
 
     @property
-    def pursuit(self) -> Pursuit:
-        found = self.requester.pursuit(self.intent.id)
+    def tracked(self) -> TrackedIntent:
+        found = self.requester.tracked(self.intent.id)
         assert found is not None
         return found
 
     def standing(self) -> Standing:
-        return self.pursuit.standing
+        return self.tracked.standing
 
     def asks(self) -> list[int]:
         bodies = [decode_body(record) for record in self.stored if record.header.kind == "ask"]
@@ -129,42 +129,42 @@ def schedule(count: int) -> Iterator[float]:
 def test_two_stopped_members_hold_an_intent_and_are_named() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
-    assert held.pursuit.standing == "asking"
-    held.past(lambda: held.pursuit.standing != "asking")
-    assert (held.pursuit.standing, held.now) == ("held", START + VOTES_WAIT_S)
-    (cause,) = held.pursuit.causes
+    assert held.tracked.standing == "asking"
+    held.past(lambda: held.tracked.standing != "asking")
+    assert (held.tracked.standing, held.now) == ("held", START + VOTES_WAIT_S)
+    (cause,) = held.tracked.causes
     assert (cause.code, dict(cause.parameters)) == ("no_quorum", {"votes": 2, "quorum": 3})
-    assert set(held.world.members) - set(held.pursuit.votes) == {SOUTH, BOARD}
+    assert set(held.world.members) - set(held.tracked.votes) == {SOUTH, BOARD}
 
 
 def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_so() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     asked = len(held.asked)
-    held.tell(Withdrawn(held.intent.id))
+    held.tell(IntentWithdrawn(held.intent.id))
     held.tell(NewsArrived((SOUTH, BOARD)))
     held.tell(AskAgain(held.intent.id))
     held.past(lambda: False)
-    assert (held.pursuit.standing, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
+    assert (held.tracked.standing, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
     decided = Waiting()
     decided.file()
-    assert decided.pursuit.standing == "permitted"
-    decided.tell(Withdrawn(decided.intent.id))
-    assert decided.pursuit.standing == "permitted"
+    assert decided.tracked.standing == "permitted"
+    decided.tell(IntentWithdrawn(decided.intent.id))
+    assert decided.tracked.standing == "permitted"
 
 
 def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
-    held.past(lambda: held.pursuit.standing == "expired")
+    held.past(lambda: held.tracked.standing == "expired")
     assert held.asked == list(schedule(ASKS_PER_INTENT_MAX))
     assert (PAUSES[0], PAUSES[-1]) == (ASK_BACKOFF_S_MIN, ASK_BACKOFF_S_MAX)
     # It says so when the last ask was not answered, and not a pause later.
     assert held.now == START + held.asked[-1] + VOTES_WAIT_S
     assert held.settled[-1] == "expired"
     assert "held" in held.settled
-    assert [cause.code for cause in held.pursuit.causes] == ["no_quorum"]
+    assert [cause.code for cause in held.tracked.causes] == ["no_quorum"]
     # Nothing opens it again.
     for event in (NewsArrived((SOUTH, BOARD)), AskAgain(held.intent.id), TimePassed()):
         held.now += 10_000
@@ -176,10 +176,10 @@ def test_a_held_intent_goes_on_by_itself_at_the_next_ask() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
     held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.down = frozenset({SOUTH})
-    held.past(lambda: held.pursuit.standing not in ("held", "asking"))
-    assert held.pursuit.standing == "permitted"
+    held.past(lambda: held.tracked.standing not in ("held", "asking"))
+    assert held.tracked.standing == "permitted"
     assert held.asked == list(schedule(5))
 
 
@@ -187,14 +187,14 @@ def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(
     held = Waiting(SOUTH, BOARD)
     held.file()
     held.past(lambda: len(held.asked) == 8)
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.now += 100
     held.down = frozenset({BOARD})
     held.tell(NewsArrived((SOUTH,)))
     assert held.asked[-1] == held.now - START
-    assert held.pursuit.standing == "permitted"
-    assert held.pursuit.permit is not None
-    assert held.pursuit.permit.body.intent == held.intent.id
+    assert held.tracked.standing == "permitted"
+    assert held.tracked.permit is not None
+    assert held.tracked.permit.body.intent == held.intent.id
 
 
 def test_who_is_back_while_votes_are_waited_for_is_asked_after_that() -> None:
@@ -204,8 +204,8 @@ def test_who_is_back_while_votes_are_waited_for_is_asked_after_that() -> None:
     held.now += 2
     held.down = frozenset({BOARD})
     held.tell(NewsArrived((SOUTH,)))
-    assert (held.pursuit.standing, len(held.asked)) == ("asking", 8)
-    held.past(lambda: held.pursuit.standing != "asking")
+    assert (held.tracked.standing, len(held.asked)) == ("asking", 8)
+    held.past(lambda: held.tracked.standing != "asking")
     assert held.standing() == "permitted"
     assert held.asked[8] - held.asked[7] == VOTES_WAIT_S
 
@@ -214,7 +214,7 @@ def test_who_is_back_and_does_not_vote_shortens_no_pause() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
     held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.now += 30
     held.tell(NewsArrived((SOUTH,)))
     assert len(held.asked) == 5
@@ -231,35 +231,35 @@ def test_a_member_that_comes_and_goes_uses_up_no_asks() -> None:
         held.past(lambda: min(held.wakes, default=0.0) > held.now)
         held.tell(NewsArrived((SOUTH,)))
     assert len(held.asked) <= 300 * 60 / ASK_BACKOFF_S_MAX + len(PAUSES) + RETURNS_MAX
-    assert held.pursuit.returns == {SOUTH: RETURNS_MAX}
+    assert held.tracked.returns == {SOUTH: RETURNS_MAX}
     # Another one is waited for none the less.
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.down = frozenset({SOUTH})
     held.now += 2
     held.tell(NewsArrived((BOARD,)))
-    (pursuit,) = held.requester.pursuits()
-    assert pursuit.standing == "permitted"
+    (tracked,) = held.requester.tracked_intents()
+    assert tracked.standing == "permitted"
 
 
 def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
     """Nobody is silent, so nobody is asked again; nothing but its age ends it."""
     held = Waiting()
     held.file(held.world[NORTH].intent("pooled"))
-    assert held.pursuit.standing == "deferred"
-    held.past(lambda: held.pursuit.standing == "expired")
+    assert held.tracked.standing == "deferred"
+    held.past(lambda: held.tracked.standing == "expired")
     assert (held.settled[-1], held.now) == ("expired", START + ASK_AGE_S_MAX + 1)
     assert held.asked == [0.0]
     # What it waited for is still said.
-    assert [need.code for need in held.pursuit.needs] == ["approval"]
+    assert [need.code for need in held.tracked.needs] == ["approval"]
 
 
 def test_news_after_seven_days_opens_nothing() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.now = START + ASK_AGE_S_MAX + 1.0
     held.tell(NewsArrived((SOUTH, BOARD)))
-    assert (held.pursuit.standing, len(held.asked)) == ("expired", 1)
+    assert (held.tracked.standing, len(held.asked)) == ("expired", 1)
 
 
 @pytest.mark.parametrize("asks", [1, 3, 7])
@@ -267,13 +267,13 @@ def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(asks: int) -
     held = Waiting(SOUTH, BOARD)
     held.file()
     held.past(lambda: len(held.asked) == asks)
-    held.past(lambda: held.pursuit.standing == "held")
+    held.past(lambda: held.tracked.standing == "held")
     held.restart()
     # It asks at once: what the members had said is forgotten.
     assert held.asked[-1] == held.now - START
-    assert held.pursuit.asks == asks + 1
+    assert held.tracked.asks == asks + 1
     assert len(set(held.asks())) == asks + 1
-    held.past(lambda: held.pursuit.standing == "expired")
+    held.past(lambda: held.tracked.standing == "expired")
     gaps = [later - earlier for earlier, later in zip(held.asked, held.asked[1:], strict=False)]
     wanted = [VOTES_WAIT_S + PAUSES[min(i, len(PAUSES) - 1)] for i in range(len(gaps))]
     assert gaps[asks:] == wanted[asks:]
@@ -297,9 +297,9 @@ def test_who_restarts_again_and_again_asks_fifty_times_in_all() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
     for _ in range(2 * ASKS_PER_INTENT_MAX):
-        held.past(lambda: held.pursuit.standing != "asking")
+        held.past(lambda: held.tracked.standing != "asking")
         held.restart()
-    assert held.pursuit.standing == "expired"
+    assert held.tracked.standing == "expired"
     assert len(held.asked) == ASKS_PER_INTENT_MAX
 
 
@@ -308,13 +308,13 @@ def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
     world = held.world
     tell_of_officer(world)
     held.file(world[NORTH].intent("pooled"))
-    assert [need.code for need in held.pursuit.needs] == ["approval"]
+    assert [need.code for need in held.tracked.needs] == ["approval"]
     held.now += 3600
     held.tell(NewsArrived())
     assert len(held.asked) == 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
     held.tell(NewsArrived())
-    assert (held.pursuit.standing, len(held.asked)) == ("permitted", 2)
+    assert (held.tracked.standing, len(held.asked)) == ("permitted", 2)
 
 
 def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
@@ -323,13 +323,13 @@ def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
     tell_of_officer(world)
     held.intent = world[NORTH].intent("plain/a", "pooled")
     held.tell(IntentFiled(held.intent, together=True))
-    assert (held.standing(), [need.code for need in held.pursuit.needs]) == ("deferred", ["approval"])
+    assert (held.standing(), [need.code for need in held.tracked.needs]) == ("deferred", ["approval"])
     held.now += 3600
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
     held.tell(NewsArrived())
     assert held.standing() == "permitted"
-    assert held.pursuit.permit is not None
-    assert [claim.index for claim in held.pursuit.permit.body.claims] == [0, 1]
+    assert held.tracked.permit is not None
+    assert [claim.index for claim in held.tracked.permit.body.claims] == [0, 1]
 
 
 def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused() -> None:
@@ -338,8 +338,8 @@ def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused()
     held.intent = held.world[NORTH].intent("forbidden/x", "plain/a", "pooled")
     held.tell(IntentFiled(held.intent, together=True))
     assert held.standing() == "permitted"
-    assert held.pursuit.permit is not None
-    assert [claim.index for claim in held.pursuit.permit.body.claims] == [1]
+    assert held.tracked.permit is not None
+    assert [claim.index for claim in held.tracked.permit.body.claims] == [1]
 
 
 def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -> None:
@@ -348,13 +348,13 @@ def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -
     world = held.world
     tell_of_officer(world)
     held.file(world[NORTH].intent("pooled"))
-    assert held.pursuit.standing == "asking"
+    assert held.tracked.standing == "asking"
     held.now += 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
     held.tell(NewsArrived())
     held.past(lambda: len(held.asked) == 2)
     assert held.asked == [0.0, VOTES_WAIT_S]
-    held.past(lambda: held.pursuit.standing != "asking")
+    held.past(lambda: held.tracked.standing != "asking")
     assert held.standing() == "permitted"
 
 
@@ -363,7 +363,7 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
     world = held.world
     tell_of_officer(world)
     held.file(world[NORTH].intent("pooled"))
-    before = (held.pursuit.causes, held.pursuit.needs)
+    before = (held.tracked.causes, held.tracked.needs)
     holder, _ = world[SOUTH].credentials["operator/dpo"]
     shown = held.intent.header.body.digest
     body = Observation(salt=NO_SALT, claim=DECLINED, shown=shown, parameters={"reason": "too early"})
@@ -374,10 +374,10 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
     held.tell(NewsArrived())
     assert len(held.asked) == 1
     held.tell(AskAgain(held.intent.id))
-    ask = held.pursuit.ask
+    ask = held.tracked.ask
     assert ask is not None
     assert (len(held.asked), said.id in ask.body.relied) == (2, False)
-    assert (held.pursuit.causes, held.pursuit.needs) == before
+    assert (held.tracked.causes, held.tracked.needs) == before
 
 
 def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_later() -> None:
@@ -389,8 +389,8 @@ def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_l
     failed = world[NORTH].observe(held.intent.id, "failed")
     world.tell(failed, only=(NORTH,))
     held.tell(NewsArrived())
-    assert (held.pursuit.standing, len(held.asked)) == ("deferred", 2)
+    assert (held.tracked.standing, len(held.asked)) == ("deferred", 2)
     world.tell(failed)
     held.now += ASK_BACKOFF_S_MIN
     held.tell(TimePassed())
-    assert (held.pursuit.standing, len(held.asked)) == ("refused", 3)
+    assert (held.tracked.standing, len(held.asked)) == ("refused", 3)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
 from comity.attestation.machines.requester_events import (
-    Declined,
     IntentFiled,
     SendAsk,
     TimePassed,
     VoteArrived,
+    VoterAbstained,
 )
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.limits import START_MARGIN_S
@@ -30,22 +30,24 @@ def test_answers_that_came_while_this_node_judged_count() -> None:
     late = START + VOTES_WAIT_S + 3
     for member in (NORTH, *OTHERS):
         requester.handle(late, vote_of(world, member, ask))
-    pursuit = requester.pursuit(intent.id)
-    assert pursuit is not None
-    assert pursuit.standing == "permitted"
+    tracked = requester.tracked(intent.id)
+    assert tracked is not None
+    assert tracked.standing == "permitted"
 
 
 def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
     world = World()
     requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
     now, effects = float(START), requester.handle(START, IntentFiled(intent))
-    pursuit = requester.pursuit(intent.id)
-    assert pursuit is not None
+    tracked = requester.tracked(intent.id)
+    assert tracked is not None
     for _ in range(3):
         (ask,) = (each for each in effects if isinstance(each, SendAsk))
-        requester.handle(now, Declined(SOUTH, ask.ask.id, "records_missing", (world.genesis.id, intent.id)))
+        requester.handle(
+            now, VoterAbstained(SOUTH, ask.ask.id, "records_missing", (world.genesis.id, intent.id))
+        )
         now += VOTES_WAIT_S
         requester.handle(now, TimePassed())
-        assert (pursuit.standing, pursuit.ask_next) == ("held", now + START_MARGIN_S + 1)
+        assert (tracked.standing, tracked.ask_next) == ("held", now + START_MARGIN_S + 1)
         now += START_MARGIN_S + 1
         effects = requester.handle(now, TimePassed())

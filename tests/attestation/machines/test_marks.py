@@ -11,7 +11,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED
 from comity.attestation.machines import invalidation
-from comity.attestation.machines.invalidation import Soundness, SpokenAgainst, against, take_back
+from comity.attestation.machines.invalidation import Soundness, VersionFindings, against, take_back
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.writing.envelope import SignedRecord
@@ -42,44 +42,44 @@ def asked(world: World, made: bytes, run: str = "use") -> Any:
     return world.decide(world[INSTITUTE].intent("plain/used", inputs=(made,), run=run))
 
 
-def codes(pursuit: Any) -> set[str]:
-    return {cause.code for cause in pursuit.causes}
+def codes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
 
 
 def test_what_was_made_before_stands_where_no_rule_minds() -> None:
     world, made = consumer()
     revocation = world[NORTH].revoke(credential(world, NORTH).id)
     world.tell(revocation)
-    pursuit = asked(world, made)
-    assert pursuit.standing == "permitted"
+    tracked = asked(world, made)
+    assert tracked.standing == "permitted"
     # The voters knew, and say so: whoever judges again knows, too.
-    assert all(vote.body.adverse == (revocation.id,) for vote in pursuit.votes.values())
+    assert all(vote.body.adverse == (revocation.id,) for vote in tracked.votes.values())
 
 
 def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
     world, made = consumer(WARY)
     assert asked(world, made).standing == "permitted"
     world.tell(world[NORTH].revoke(credential(world, NORTH).id))
-    pursuit = asked(world, made, "again")
-    assert pursuit.standing == "deferred"
-    assert "input_marked_unseen" in codes(pursuit)
+    tracked = asked(world, made, "again")
+    assert tracked.standing == "deferred"
+    assert "input_marked_unseen" in codes(tracked)
 
 
 def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
     world, made = consumer(WARY)
     world.tell(world[NORTH].revoke(credential(world, NORTH).id), only=[BOARD])
-    pursuit = asked(world, made)
-    assert pursuit.standing == "permitted"
-    assert pursuit.votes[BOARD].body.judgements[0].outcome.mode == "defer"
+    tracked = asked(world, made)
+    assert tracked.standing == "permitted"
+    assert tracked.votes[BOARD].body.judgements[0].outcome.mode == "defer"
 
 
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE])
 def test_nobody_marks_what_another_made(who: str) -> None:
     world, made = consumer(WARY)
     world.tell(world[who].revoke(credential(world, NORTH).id))
-    pursuit = asked(world, made)
-    assert pursuit.standing == "permitted"
-    assert all(vote.body.adverse == () for vote in pursuit.votes.values())
+    tracked = asked(world, made)
+    assert tracked.standing == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
 def test_a_node_certificate_that_was_taken_back_marks_what_its_key_asked_for() -> None:
@@ -144,19 +144,19 @@ def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> 
     world, made = consumer(rules)
     said = mark(world, NORTH, made)
     world.tell(said)
-    pursuit = asked(world, made)
-    assert pursuit.standing == ("deferred" if rules == WARY else "permitted")
-    assert ("input_marked_unseen" in codes(pursuit)) == (rules == WARY)
-    assert all(vote.body.adverse == (said.id,) for vote in pursuit.votes.values())
+    tracked = asked(world, made)
+    assert tracked.standing == ("deferred" if rules == WARY else "permitted")
+    assert ("input_marked_unseen" in codes(tracked)) == (rules == WARY)
+    assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
 
 
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE, BOARD])
 def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
     world, made = consumer(WARY)
     world.tell(mark(world, who, made))
-    pursuit = asked(world, made)
-    assert pursuit.standing == "permitted"
-    assert all(vote.body.adverse == () for vote in pursuit.votes.values())
+    tracked = asked(world, made)
+    assert tracked.standing == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
 def test_a_mark_that_was_taken_back_marks_nothing() -> None:
@@ -169,9 +169,9 @@ def test_a_mark_that_was_taken_back_marks_nothing() -> None:
 def test_a_mark_said_often_fills_no_vote() -> None:
     world, made = consumer(RULES)
     world.tell(*(mark(world, NORTH, made, weight) for weight in range(ADVERSE_PER_VOTE_MAX + 8)))
-    pursuit = asked(world, made)
-    assert pursuit.standing == "permitted"
-    assert all(len(vote.body.adverse) == 1 for vote in pursuit.votes.values())
+    tracked = asked(world, made)
+    assert tracked.standing == "permitted"
+    assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
 
 
 def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
@@ -179,9 +179,9 @@ def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
     world, made = consumer(RULES)
     intent = world[INSTITUTE].intent("plain/used", inputs=(made,))
     world.tell(mark(world, INSTITUTE, intent.id))
-    pursuit = world.decide(intent)
-    assert pursuit.standing == "refused"
-    assert "observation_disputed" in codes(pursuit)
+    tracked = world.decide(intent)
+    assert tracked.standing == "refused"
+    assert "observation_disputed" in codes(tracked)
 
 
 def test_another_dispute_beside_a_mark_bars_as_ever() -> None:
@@ -211,8 +211,8 @@ def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() 
     version = institute.holdings.get(made.id)
     assert version is not None
     before, after = (against(institute.holdings, version, now) for now in (START - 1, START))
-    assert before == SpokenAgainst()
-    assert after == SpokenAgainst(frozenset({"verification_failed"}))
+    assert before == VersionFindings()
+    assert after == VersionFindings(frozenset({"verification_failed"}))
     assert "verification_failed" in codes(asked(world, made.id))
 
 

@@ -88,9 +88,9 @@ def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) ->
     looked: list[bytes] = []
     hear = requester.Requester._hear
 
-    def heard(machine: Any, now: float, pursuit: Any, back: set[str]) -> Any:
-        looked.append(pursuit.intent.id)
-        return hear(machine, now, pursuit, back)
+    def heard(machine: Any, now: float, tracked: Any, back: set[str]) -> Any:
+        looked.append(tracked.intent.id)
+        return hear(machine, now, tracked, back)
 
     monkeypatch.setattr(requester.Requester, "_hear", heard)
     counts = [len(looked) for _ in here.events(here.world[NORTH].observe(here.inputs[0], "failed"))]

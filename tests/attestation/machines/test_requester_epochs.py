@@ -45,9 +45,9 @@ def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
     effects = north.requester.handle(START + 20, NewsArrived())
     assert any(isinstance(effect, SendAsk) for effect in effects)
     world.carry(north.requester, effects, START + 20, frozenset())
-    pursuit = north.requester.pursuit(intent.id)
-    assert pursuit is not None
-    assert pursuit.standing == "permitted"
+    tracked = north.requester.tracked(intent.id)
+    assert tracked is not None
+    assert tracked.standing == "permitted"
 
 
 def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() -> None:
@@ -55,12 +55,12 @@ def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() ->
     world = World()
     north = world[NORTH]
     intent = north.intent("pooled")
-    pursuit = world.decide(intent)
-    pursuit.backoff = 160
+    tracked = world.decide(intent)
+    tracked.backoff = 160
     epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
     world.tell(policy)
     north.holdings.adopt(epoch)
     now = START + 20
     world.carry(north.requester, north.requester.handle(now, NewsArrived()), now, frozenset())
-    assert set(pursuit.declined.values()) == {"epoch_other"}
-    assert pursuit.ask_next == now + START_MARGIN_S + 1
+    assert set(tracked.declined.values()) == {"epoch_other"}
+    assert tracked.ask_next == now + START_MARGIN_S + 1

@@ -12,8 +12,8 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.ballots import Ballots, Choice, Said, may_commit, may_prepare
-from comity.attestation.machines.next_epoch import BALLOT_S, DRAFTS_PER_MEMBER_MAX, Succession, proposal_of
+from comity.attestation.machines.ballots import Ballots, BallotStatements, Choice, may_commit, may_prepare
+from comity.attestation.machines.next_epoch import BALLOT_S, DRAFTS_PER_MEMBER_MAX, EpochDrafts, proposal_of
 from comity.protocol.bodies.governance import Comment, Commit, Member, Prepare
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
@@ -50,17 +50,17 @@ def ballots_of(world: World, *records: SignedRecord) -> Ballots:
 @pytest.mark.parametrize(
     ("said", "choice", "prepared", "allowed"),
     [
-        (Said(), Choice(0, X), (), True),
-        (Said(3), Choice(3, X), (), False),
-        (Said(3), Choice(4, Y), (), True),
-        (Said(3, Choice(3, X)), Choice(4, X), (), True),
-        (Said(3, Choice(3, X)), Choice(4, Y), (), False),
-        (Said(3, Choice(3, X)), Choice(5, Y), (Choice(4, Y),), True),
-        (Said(3, Choice(3, X)), Choice(5, Y), (Choice(3, Y), Choice(5, Y)), False),
+        (BallotStatements(), Choice(0, X), (), True),
+        (BallotStatements(3), Choice(3, X), (), False),
+        (BallotStatements(3), Choice(4, Y), (), True),
+        (BallotStatements(3, Choice(3, X)), Choice(4, X), (), True),
+        (BallotStatements(3, Choice(3, X)), Choice(4, Y), (), False),
+        (BallotStatements(3, Choice(3, X)), Choice(5, Y), (Choice(4, Y),), True),
+        (BallotStatements(3, Choice(3, X)), Choice(5, Y), (Choice(3, Y), Choice(5, Y)), False),
     ],
 )
 def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_since(
-    said: Said, choice: Choice, prepared: Iterable[Choice], *, allowed: bool
+    said: BallotStatements, choice: Choice, prepared: Iterable[Choice], *, allowed: bool
 ) -> None:
     assert may_prepare(said, choice, frozenset(prepared)) == allowed
 
@@ -68,13 +68,15 @@ def test_after_a_commit_a_member_prepares_another_epoch_only_if_a_quorum_has_sin
 @pytest.mark.parametrize(
     ("said", "choice", "allowed"),
     [
-        (Said(2), Choice(2, X), True),
-        (Said(3), Choice(2, X), False),
-        (Said(2, Choice(2, X)), Choice(2, X), False),
-        (Said(2), Choice(2, Y), False),
+        (BallotStatements(2), Choice(2, X), True),
+        (BallotStatements(3), Choice(2, X), False),
+        (BallotStatements(2, Choice(2, X)), Choice(2, X), False),
+        (BallotStatements(2), Choice(2, Y), False),
     ],
 )
-def test_a_member_commits_once_in_its_last_ballot(said: Said, choice: Choice, *, allowed: bool) -> None:
+def test_a_member_commits_once_in_its_last_ballot(
+    said: BallotStatements, choice: Choice, *, allowed: bool
+) -> None:
     assert may_commit(said, choice, frozenset({Choice(2, X)})) == allowed
 
 
@@ -89,7 +91,7 @@ def test_the_order_of_arrival_does_not_matter(world: World) -> None:
     for order in permutations(held):
         ballots = Ballots(world[NORTH].holdings.epoch, order)
         assert ballots.prepared == {Choice(4, X)}
-        assert ballots.said(SOUTH) == Said(6, Choice(4, X))
+        assert ballots.said(SOUTH) == BallotStatements(6, Choice(4, X))
 
 
 def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world: World) -> None:
@@ -99,7 +101,7 @@ def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world
         say(world, SOUTH, "prepare", 2, subject=()),
         say(world, SOUTH, "prepare", 3, subject=(Y,)),
     )
-    assert ballots.said(SOUTH) == Said()
+    assert ballots.said(SOUTH) == BallotStatements()
 
 
 def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: World) -> None:
@@ -130,8 +132,8 @@ def draft(world: World, *signers: str, **changes: Any) -> SignedRecord:
     )
 
 
-def machine(world: World, name: str) -> Succession:
-    return Succession(world[name].node, world[name].holdings)
+def machine(world: World, name: str) -> EpochDrafts:
+    return EpochDrafts(world[name].node, world[name].holdings)
 
 
 def test_signatures_of_several_copies_are_united(world: World) -> None:
@@ -298,7 +300,7 @@ def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_nam
     north, draft = world[NORTH], successor(world, START, certificate="ballot")
     renewed = replace(north.node, signer=key("a new key"))
     earlier = (key("an earlier key"), north.node.signer)
-    mute, heard = Succession(renewed, north.holdings), Succession(renewed, north.holdings, earlier)
+    mute, heard = EpochDrafts(renewed, north.holdings), EpochDrafts(renewed, north.holdings, earlier)
     turns = range(START, START + len(FOUR) * BALLOT_S)
     for machine in (mute, heard):
         machine.take(draft)
@@ -308,13 +310,13 @@ def test_a_node_with_a_new_key_speaks_in_ballots_with_the_one_that_the_epoch_nam
     world.tell(said)
 
 
-def renewed(world: World, node: str, at: int) -> Succession:
+def renewed(world: World, node: str, at: int) -> EpochDrafts:
     """A node of Clinic North whose key is new, and certified at a time."""
     north, new = world[NORTH], key(f"a new key of {node}")
     body: Any = decode_body(north.certify(node, key=new.public))
     certificate = north.owner.write("node_certificate", body, at, name=node, number=at)
     world.tell(certificate)
-    return Succession(replace(north.node, signer=new, authority=certificate.id), north.holdings)
+    return EpochDrafts(replace(north.node, signer=new, authority=certificate.id), north.holdings)
 
 
 @pytest.mark.parametrize(
@@ -346,4 +348,4 @@ def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: Worl
         world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.encoded()
     )
     world.tell(stolen, only=[SOUTH])
-    assert holdings.ballots.said(NORTH) == Said()
+    assert holdings.ballots.said(NORTH) == BallotStatements()

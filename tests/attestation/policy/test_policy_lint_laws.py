@@ -13,7 +13,7 @@ from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyReq
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import Action, compile_rules, examine
 from comity.attestation.policy.satisfiability import Premises, constant, possible
-from comity.attestation.policy.text_positions import Places, parts
+from comity.attestation.policy.text_positions import ExpressionTokens, parts
 from comity.attestation.policy.vocabulary import glob, meets
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.writing.identifiers import pattern_matches
@@ -296,7 +296,7 @@ def test_every_literal_and_attribute_has_its_place() -> None:
     ]
     for text in texts:
         (written,) = examine(text).written
-        places = Places(written)
+        places = ExpressionTokens(written)
         for condition in written.policy["conditions"]:
             for part in parts(condition["body"]):
                 value = part.get("Value")

@@ -10,7 +10,13 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.judgement.lineage import state_after
-from comity.attestation.judgement.tally import Permitted, RefusedByQuorum, Undecided, permit_problem, tally
+from comity.attestation.judgement.tally import (
+    PermittedByQuorum,
+    RefusedByQuorum,
+    Undecided,
+    permit_problem,
+    tally,
+)
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, full_extent, supports
@@ -45,12 +51,12 @@ def votes_of(world: World, ask: SignedRecord, intent: SignedRecord, now: int = S
     return found
 
 
-def causes(pursuit: Any) -> set[str]:
-    return {cause.code for cause in pursuit.causes}
+def causes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
 
 
-def needs(pursuit: Any) -> set[str]:
-    return {need.code for need in pursuit.needs}
+def needs(tracked: Any) -> set[str]:
+    return {need.code for need in tracked.needs}
 
 
 def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
@@ -66,24 +72,24 @@ def test_requester_that_holds_all_votes_and_tries_every_subset() -> None:
     world = World()
     north = world[NORTH]
     intent = north.intent("plain/a", "forbidden/b")
-    pursuit = world.decide(intent)
+    tracked = world.decide(intent)
     # Bend two votes, so that subsets differ: South refuses all, the Board allows all.
-    held = {v.member: v for v in pursuit.votes.values()}
-    ask, verified = pursuit.ask, pursuit.intent
+    held = {v.member: v for v in tracked.votes.values()}
+    ask, verified = tracked.ask, tracked.intent
     epoch = north.holdings.epoch
     seen: set[type] = set()
     for size in range(len(held) + 1):
         for subset in combinations(held.values(), size):
             result = tally(subset, ask, verified, epoch)
             seen.add(type(result))
-            if isinstance(result, Permitted):
+            if isinstance(result, PermittedByQuorum):
                 assert size >= epoch.quorum
                 for claim in result.claims:
                     assert verified.body.classes[claim.index].asset.endswith("plain/a")
                     assert all(
                         supports(v.body.judgements[claim.index].outcome, claim.outcome()) for v in subset
                     )
-    assert seen == {Permitted, Undecided}
+    assert seen == {PermittedByQuorum, Undecided}
 
 
 def test_mixed_asks() -> None:
@@ -121,13 +127,13 @@ def test_expired_votes() -> None:
     north = world[NORTH]
     north.credential("automation/short", kind="automation", held_by="node/n1", not_after=START + 90)
     world.tell(north.credentials["automation/short"][1])
-    pursuit = world.decide(north.intent("plain/a", who="automation/short"))
-    assert pursuit.permit.body.expires == START + 90
-    longer = msgspec.structs.replace(pursuit.permit.body, expires=START + 600, salt=NO_SALT)
-    record = north.node.write("permit", longer, START, subject=(pursuit.intent.id,))
+    tracked = world.decide(north.intent("plain/a", who="automation/short"))
+    assert tracked.permit.body.expires == START + 90
+    longer = msgspec.structs.replace(tracked.permit.body, expires=START + 600, salt=NO_SALT)
+    record = north.node.write("permit", longer, START, subject=(tracked.intent.id,))
     north.holdings.admit([record])
     held = {i: north.holdings.get(i) for i in longer.votes}
-    problem = permit_problem(north.holdings.get(record.id), pursuit.intent, held, north.holdings.epoch)
+    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
     assert problem is not None
     assert problem.cause.code == "permit_wrong"
     late = world.decide(north.intent("plain/b", who="automation/short"), now=START + 91)
@@ -142,9 +148,9 @@ def test_evidence_spliced_from_another_intent() -> None:
     intent = north.intent("guarded", run="mine")
     assert "tier_low" in causes(world.decide(intent, now=START))
     again = north.intent("guarded", run="again")
-    pursuit = world.decide(again, [north.evidence(other)])
-    assert pursuit.standing == "refused"
-    assert causes(pursuit) == {"evidence_spliced", "tier_low"} or "evidence_spliced" in causes(pursuit)
+    tracked = world.decide(again, [north.evidence(other)])
+    assert tracked.standing == "refused"
+    assert causes(tracked) == {"evidence_spliced", "tier_low"} or "evidence_spliced" in causes(tracked)
     honest = north.intent("guarded", run="honest")
     assert world.decide(honest, [north.evidence(honest)]).standing == "permitted"
 
@@ -164,31 +170,31 @@ def test_two_votes_for_one_intent_and_t() -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
     world = World()
     north, south = world[NORTH], world[SOUTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    asked = AskArrived(pursuit.ask.record, pursuit.attached)
+    tracked = world.decide(north.intent("plain/a"))
+    asked = AskArrived(tracked.ask.record, tracked.attached)
     (first,) = [e for e in south.voter.handle(START, asked) if isinstance(e, SendVote)]
     (again,) = [e for e in south.voter.handle(START + 1, asked) if isinstance(e, SendVote)]
     assert first.vote.encoded() == again.vote.encoded()
-    body = msgspec.structs.replace(pursuit.ask.body, relied=(), salt=NO_SALT)
-    second = north.node.write("ask", body, START, subject=(pursuit.intent.id,))
-    answers = south.voter.handle(START, AskArrived(second, pursuit.attached))
+    body = msgspec.structs.replace(tracked.ask.body, relied=(), salt=NO_SALT)
+    second = north.node.write("ask", body, START, subject=(tracked.intent.id,))
+    answers = south.voter.handle(START, AskArrived(second, tracked.attached))
     assert [e.code for e in answers if isinstance(e, Decline)] == ["asked_twice"]
 
 
 def test_voter_that_votes_twice_counts_once() -> None:
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    vote = pursuit.votes[SOUTH]
+    tracked = world.decide(north.intent("plain/a"))
+    vote = tracked.votes[SOUTH]
     twin = world[SOUTH].node.write(
         "vote",
         msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1),
         START,
-        subject=(pursuit.intent.id,),
+        subject=(tracked.intent.id,),
     )
     north.holdings.admit([twin])
-    both: list[Any] = [vote, north.holdings.get(twin.id), pursuit.votes[NORTH]]
-    assert isinstance(tally(both, pursuit.ask, pursuit.intent, north.holdings.epoch), Undecided)
+    both: list[Any] = [vote, north.holdings.get(twin.id), tracked.votes[NORTH]]
+    assert isinstance(tally(both, tracked.ask, tracked.intent, north.holdings.epoch), Undecided)
 
 
 def test_adverse_record_known_to_one_voter_only() -> None:
@@ -200,12 +206,12 @@ def test_adverse_record_known_to_one_voter_only() -> None:
     world.tell(credential)
     revocation = north.revoke(credential.id)
     world.tell(revocation, only=[BOARD])
-    pursuit = world.decide(north.intent("plain/a", who="automation/old"))
-    board = pursuit.votes[BOARD].body
+    tracked = world.decide(north.intent("plain/a", who="automation/old"))
+    board = tracked.votes[BOARD].body
     assert board.adverse == (revocation.id,)
     assert board.judgements[0].outcome.mode is Mode.REFUSE
-    assert pursuit.standing == "permitted"
-    assert pursuit.votes[BOARD].id not in pursuit.permit.body.votes
+    assert tracked.standing == "permitted"
+    assert tracked.votes[BOARD].id not in tracked.permit.body.votes
     world.tell(revocation, only=[SOUTH])
     undecided = world.decide(north.intent("plain/b", who="automation/old"))
     assert undecided.standing == "deferred"
@@ -241,9 +247,9 @@ def test_adverse_record_by_someone_not_entitled() -> None:
     patients = north.actuate(permit_of(world, north.intent("patients")))
     failed = board.observe(patients.id, "failed")
     world.tell(invented, failed)
-    pursuit = world.decide(north.intent("plain/a", inputs=(patients.id,)))
-    assert pursuit.standing == "permitted"
-    assert all(vote.body.adverse == () for vote in pursuit.votes.values())
+    tracked = world.decide(north.intent("plain/a", inputs=(patients.id,)))
+    assert tracked.standing == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
     entitled = north.observe(patients.id, "failed")
     world.tell(entitled)
     refused = world.decide(north.intent("plain/b", inputs=(patients.id,)))
@@ -267,26 +273,26 @@ def test_duplicate_key_counted_twice() -> None:
         name="n2",
     )
     world.tell(shared)
-    pursuit = world.decide(north.intent("plain/a"), down=[INSTITUTE])
-    vote = pursuit.votes[BOARD]
+    tracked = world.decide(north.intent("plain/a"), down=[INSTITUTE])
+    vote = tracked.votes[BOARD]
     twin_author = Author(SOUTH, key(f"{BOARD}/node/n1"), sha256(b"x"), shared.id, board.node.coalition)
     twin = twin_author.write(
-        "vote", msgspec.structs.replace(vote.body, salt=NO_SALT), START, subject=(pursuit.intent.id,)
+        "vote", msgspec.structs.replace(vote.body, salt=NO_SALT), START, subject=(tracked.intent.id,)
     )
     north.holdings.admit([twin])
     assert north.holdings.get(twin.id) is not None
-    three: list[Any] = [pursuit.votes[NORTH], vote, north.holdings.get(twin.id)]
-    result = tally(three, pursuit.ask, pursuit.intent, north.holdings.epoch)
+    three: list[Any] = [tracked.votes[NORTH], vote, north.holdings.get(twin.id)]
+    result = tally(three, tracked.ask, tracked.intent, north.holdings.epoch)
     assert isinstance(result, Undecided)
     permit = msgspec.structs.replace(
-        pursuit.permit.body,
+        tracked.permit.body,
         votes=tuple(sorted(v.id for v in three)),
         salt=NO_SALT,
     )
-    record = north.node.write("permit", permit, START, subject=(pursuit.intent.id,))
+    record = north.node.write("permit", permit, START, subject=(tracked.intent.id,))
     north.holdings.admit([record])
     held = {v.id: v for v in three}
-    problem = permit_problem(north.holdings.get(record.id), pursuit.intent, held, north.holdings.epoch)
+    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
     assert problem is not None
     assert problem.cause.code == "vote_twice"
 
@@ -301,9 +307,9 @@ def test_ownership_laundered_through_one_hop() -> None:
     assert hop.header.governance is not None
     assert set(hop.header.governance.owners) == {INSTITUTE, NORTH}
     second = institute.intent("plain/second", inputs=(hop.id,))
-    pursuit = world.decide(second, down=[NORTH])
-    assert pursuit.standing == "deferred"
-    assert {n.parameters["member"] for n in pursuit.needs if n.code == "consent"} == {NORTH}
+    tracked = world.decide(second, down=[NORTH])
+    assert tracked.standing == "deferred"
+    assert {n.parameters["member"] for n in tracked.needs if n.code == "consent"} == {NORTH}
     world.tell(world[NORTH].transition(f"{INSTITUTE}/plain/third"))
     third = institute.actuate(permit_of(world, institute.intent("plain/third", inputs=(hop.id,))))
     assert third.header.governance is not None
@@ -323,9 +329,9 @@ def test_actuation_that_forgets_an_owner() -> None:
     assert held is not None
     state: GovernanceState = state_after(held.body.claims[0])
     forged = institute.actuate(permit, governance=msgspec.structs.replace(state, owners=(INSTITUTE,)))
-    pursuit = world.decide(institute.intent("plain/second", inputs=(forged.id,)))
-    assert pursuit.standing == "refused"
-    assert "governance_state_wrong" in causes(pursuit)
+    tracked = world.decide(institute.intent("plain/second", inputs=(forged.id,)))
+    assert tracked.standing == "refused"
+    assert "governance_state_wrong" in causes(tracked)
 
 
 def test_live_owner_cannot_be_outvoted() -> None:
@@ -336,9 +342,9 @@ def test_live_owner_cannot_be_outvoted() -> None:
     standing = world[SOUTH].owner_policy(released=("standing", START + YEAR))
     world.tell(standing)
     intent = institute.intent("plain/x", inputs=(north.id, south.id))
-    pursuit = world.decide(intent, down=[NORTH])
-    assert pursuit.standing == "deferred"
-    assert {n.parameters["member"] for n in pursuit.needs} == {NORTH}
+    tracked = world.decide(intent, down=[NORTH])
+    assert tracked.standing == "deferred"
+    assert {n.parameters["member"] for n in tracked.needs} == {NORTH}
     with_north = world.decide(institute.intent("plain/y", inputs=(north.id, south.id)), down=[SOUTH])
     assert with_north.standing == "permitted"
 
@@ -356,10 +362,10 @@ def test_approval_by_the_requester_itself() -> None:
     ticket = institute.ticket("operator/both", ["pooled"])
     own = institute.approve("operator/both", intent)
     institute.holdings.admit([own])
-    pursuit = world.decide(intent, [ticket, own])
-    assert pursuit.standing == "deferred"
+    tracked = world.decide(intent, [ticket, own])
+    assert tracked.standing == "deferred"
     assert any(
-        c.code == "approval_not_counted" and c.parameters["reason"] == "own_intent" for c in pursuit.causes
+        c.code == "approval_not_counted" and c.parameters["reason"] == "own_intent" for c in tracked.causes
     )
 
 
@@ -399,9 +405,9 @@ def test_agent_that_does_more_than_it_was_delegated() -> None:
     inside = institute.intent("plain/fit", who="agent/fitter")
     assert world.decide(inside, [institute.ticket("agent/fitter", ["plain/**"])]).standing == "permitted"
     outside = institute.intent("plain/other", who="agent/fitter", run="run-2")
-    pursuit = world.decide(outside, [institute.ticket("agent/fitter", ["plain/**"], run="run-2")])
-    assert pursuit.standing == "refused"
-    bound = [c for c in pursuit.causes if c.code == "credential_bound"]
+    tracked = world.decide(outside, [institute.ticket("agent/fitter", ["plain/**"], run="run-2")])
+    assert tracked.standing == "refused"
+    bound = [c for c in tracked.causes if c.code == "credential_bound"]
     assert bound[0].parameters["bound"] == "assets"
     assert bound[0].parameters["wanted"] == f"{INSTITUTE}/plain/other"
 
@@ -412,9 +418,9 @@ def test_agent_without_its_own_signature() -> None:
     institute = world[INSTITUTE]
     institute.credential("agent/a", kind="agent")
     world.tell(institute.credentials["agent/a"][1])
-    pursuit = world.decide(institute.intent("plain/a", who="agent/a"))
-    assert pursuit.standing == "deferred"
-    assert needs(pursuit) == {"launch_ticket"}
+    tracked = world.decide(institute.intent("plain/a", who="agent/a"))
+    assert tracked.standing == "deferred"
+    assert needs(tracked) == {"launch_ticket"}
     stale = institute.ticket("agent/a", ["plain/**"], run="another-run")
     spliced = world.decide(institute.intent("plain/a", who="agent/a", run="run-9"), [stale])
     assert spliced.standing == "refused"
@@ -440,11 +446,11 @@ def test_delegation_that_widens(changes: dict[str, Any], bound: str) -> None:
     good: dict[str, Any] = {"delegations": 0, "purposes": ("care",)}
     institute.credential("agent/a", kind="agent", under="operator/lead", **{**good, **changes})
     world.tell(institute.credentials["operator/lead"][1], institute.credentials["agent/a"][1])
-    pursuit = world.decide(
+    tracked = world.decide(
         institute.intent("plain/a", who="agent/a"), [institute.ticket("agent/a", ["plain/**"])]
     )
-    assert pursuit.standing == "refused"
-    widened = [c for c in pursuit.causes if c.code == "credential_widened"]
+    assert tracked.standing == "refused"
+    widened = [c for c in tracked.causes if c.code == "credential_widened"]
     assert widened[0].parameters["bound"] == bound
 
 
@@ -483,9 +489,9 @@ def test_trust_that_steps_down_silently() -> None:
     made = north.actuate(permit_of(world, first, north.evidence(first)))
     assert made.header.governance is not None
     assert made.header.governance.tier == 1
-    pursuit = world.decide(north.intent("plain/b", inputs=(made.id,)))
-    assert pursuit.standing == "deferred"
-    assert "trust_slope" in causes(pursuit)
+    tracked = world.decide(north.intent("plain/b", inputs=(made.id,)))
+    assert tracked.standing == "deferred"
+    assert "trust_slope" in causes(tracked)
     world.tell(north.transition(f"{NORTH}/plain/c", "trust", tier_to=0))
     stepped = world.decide(north.intent("plain/c", inputs=(made.id,)))
     assert stepped.standing == "permitted"
@@ -495,17 +501,17 @@ def test_trust_that_steps_down_silently() -> None:
 
 def test_writer_of_another_namespace() -> None:
     world = World()
-    pursuit = world.decide(world[NORTH].intent(f"{SOUTH}/plain/a"))
-    assert pursuit.standing == "refused"
-    assert "not_the_writer" in causes(pursuit)
+    tracked = world.decide(world[NORTH].intent(f"{SOUTH}/plain/a"))
+    assert tracked.standing == "refused"
+    assert "not_the_writer" in causes(tracked)
 
 
 def test_ask_with_a_time_of_its_own_choosing() -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
     world = World()
     north, south = world[NORTH], world[SOUTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    asked = AskArrived(pursuit.ask.record, pursuit.attached)
+    tracked = world.decide(north.intent("plain/a"))
+    asked = AskArrived(tracked.ask.record, tracked.attached)
     for now, code in ((START + 31, "clock"), (START - 6, "clock")):
         fresh = World()[SOUTH].voter
         assert [e.code for e in fresh.handle(now, asked) if isinstance(e, Decline)] == [code]
@@ -520,17 +526,17 @@ def test_column_named_beyond_the_extent() -> None:
     north = world[NORTH]
     patients = north.actuate(permit_of(world, north.intent("patients")))
     columns = ("time", "age")
-    pursuit = world.decide(
+    tracked = world.decide(
         north.intent("released", inputs=(patients.id,), columns=columns, purpose="survival_study")
     )
-    assert [c.obligations[0].code for c in pursuit.permit.body.claims] == ["min_group_rows"]
-    held = north.holdings.get(pursuit.permit.id)
+    assert [c.obligations[0].code for c in tracked.permit.body.claims] == ["min_group_rows"]
+    held = north.holdings.get(tracked.permit.id)
     assert held is not None
-    honest = north.actuate(pursuit.permit.record)
+    honest = north.actuate(tracked.permit.record)
     body = north.holdings.get(honest.id).body
     assert body.content.columns == ("time",)
     leaking = north.actuate(
-        pursuit.permit.record, content=msgspec.structs.replace(body.content, columns=("time", "age"))
+        tracked.permit.record, content=msgspec.structs.replace(body.content, columns=("time", "age"))
     )
     refused = world.decide(north.intent("plain/x", inputs=(leaking.id,)))
     assert "column_not_permitted" in causes(refused)
@@ -541,10 +547,10 @@ def test_restriction_is_what_the_policy_says() -> None:
     north = world[NORTH]
     patients = north.actuate(permit_of(world, north.intent("patients")))
     columns = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
-    pursuit = world.decide(
+    tracked = world.decide(
         north.intent("released", inputs=(patients.id,), columns=columns, purpose="survival_study")
     )
-    claim = pursuit.permit.body.claims[0]
+    claim = tracked.permit.body.claims[0]
     kept = {columns[i] for first, last in claim.extent.columns for i in range(first, last + 1)}
     assert kept == set(NEEDED)
     assert claim.mode is Mode.RESTRICT
@@ -567,19 +573,19 @@ def test_items_of_a_class_with_different_facts() -> None:
             Item(generation=1, partition="b", inputs=(north.id,)),
         ),
     )
-    pursuit = world.decide(institute.intent(groups=(group,)))
-    assert pursuit.standing == "refused"
-    assert "class_mixed" in causes(pursuit)
+    tracked = world.decide(institute.intent(groups=(group,)))
+    assert tracked.standing == "refused"
+    assert "class_mixed" in causes(tracked)
 
 
 def test_refusal_needs_a_quorum_of_refusals() -> None:
     world = World()
-    pursuit = world.decide(world[NORTH].intent("forbidden/a"))
-    assert pursuit.standing == "refused"
-    votes = list(pursuit.votes.values())
+    tracked = world.decide(world[NORTH].intent("forbidden/a"))
+    assert tracked.standing == "refused"
+    votes = list(tracked.votes.values())
     epoch = world[NORTH].holdings.epoch
-    assert isinstance(tally(votes[:3], pursuit.ask, pursuit.intent, epoch), RefusedByQuorum)
-    assert isinstance(tally(votes[:2], pursuit.ask, pursuit.intent, epoch), Undecided)
+    assert isinstance(tally(votes[:3], tracked.ask, tracked.intent, epoch), RefusedByQuorum)
+    assert isinstance(tally(votes[:2], tracked.ask, tracked.intent, epoch), Undecided)
 
 
 def test_one_liar_can_neither_block_nor_admit() -> None:

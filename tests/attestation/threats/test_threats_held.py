@@ -21,8 +21,8 @@ def made(world: World, asset: str = "plain/own", run: str = "made") -> SignedRec
     return institute.actuate(permit_of(world, institute.intent(asset, run=run)))
 
 
-def codes(pursuit: Any) -> set[str]:
-    return {cause.code for cause in pursuit.causes}
+def codes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
 
 
 def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
@@ -36,9 +36,9 @@ def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
         credential = institute.credential(f"automation/junk-{number}", kind="automation", held_by="node/n1")
         junk.append(credential)
         world.tell(credential, institute.revoke(credential.id))
-    pursuit = world.decide(institute.intent("plain/x", inputs=(own.id,)), junk)
-    assert pursuit.standing == "refused"
-    assert {"adverse_many", "observation_failed"} & codes(pursuit)
+    tracked = world.decide(institute.intent("plain/x", inputs=(own.id,)), junk)
+    assert tracked.standing == "refused"
+    assert {"adverse_many", "observation_failed"} & codes(tracked)
 
 
 def test_standing_consent_that_was_withdrawn() -> None:
@@ -49,9 +49,9 @@ def test_standing_consent_that_was_withdrawn() -> None:
     share(world, SOUTH, INSTITUTE)
     world.tell(south.owner_policy(1, released=("standing", START + YEAR)))
     world.tell(south.owner_policy(2, released=("live", 0)), only=[NORTH, BOARD, SOUTH])
-    pursuit = world.decide(institute.intent("plain/x", inputs=(source.id,)), down=[SOUTH])
-    assert pursuit.standing == "deferred"
-    assert {n.parameters["member"] for n in pursuit.needs} == {SOUTH}
+    tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)), down=[SOUTH])
+    assert tracked.standing == "deferred"
+    assert {n.parameters["member"] for n in tracked.needs} == {SOUTH}
     again = world.decide(institute.intent("plain/y", inputs=(source.id,)))
     assert again.standing == "permitted"
     assert SOUTH in {world_vote.member for world_vote in again.votes.values()}
@@ -72,9 +72,9 @@ def test_lineage_without_a_start_under_its_permit() -> None:
             governance=honest.header.governance,
         )
         institute.holdings.admit([forged])
-        pursuit = world.decide(institute.intent("plain/x", inputs=(forged.id,), run=f"x-{number}"))
-        assert pursuit.standing != "permitted"
-        assert codes(pursuit) & {"lineage_missing", "permit_expired", "input_struck"}
+        tracked = world.decide(institute.intent("plain/x", inputs=(forged.id,), run=f"x-{number}"))
+        assert tracked.standing != "permitted"
+        assert codes(tracked) & {"lineage_missing", "permit_expired", "input_struck"}
 
 
 def _late_start(world: World, actuation: SignedRecord) -> bytes:
@@ -96,9 +96,9 @@ def test_two_promoted_actuations_of_one_slot() -> None:
     one, two = made(world, run="one"), made(world, run="two")
     assert one.id != two.id
     share(world, INSTITUTE, NORTH)
-    pursuit = world.decide(institute.intent("plain/x", inputs=(one.id,)))
-    assert pursuit.votes[NORTH].body.judgements[0].outcome.mode is Mode.REFUSE
-    assert two.id in pursuit.votes[NORTH].body.adverse
+    tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
+    assert tracked.votes[NORTH].body.judgements[0].outcome.mode is Mode.REFUSE
+    assert two.id in tracked.votes[NORTH].body.adverse
     both = world.decide(institute.intent("plain/y", inputs=(one.id, two.id)))
     assert both.standing == "refused"
     assert "input_struck" in codes(both)
@@ -113,9 +113,9 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody() -> None:
         invented = world[BOARD].node.write("misbehaviour", body, START, subject=(own.id,))
         for member in world.members.values():
             member.holdings.admit([invented])
-        pursuit = world.decide(institute.intent("plain/x", inputs=(own.id,), run=f"run-{number}"))
-        assert pursuit.standing == "permitted"
-        assert all(vote.body.adverse == () for vote in pursuit.votes.values())
+        tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), run=f"run-{number}"))
+        assert tracked.standing == "permitted"
+        assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
 def test_corroboration_by_those_whose_word_does_not_count() -> None:
@@ -125,8 +125,8 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
     own = made(world)
 
     def weight(run: str) -> int:
-        pursuit = world.decide(institute.intent("plain/x", inputs=(own.id,), run=run))
-        return int(pursuit.votes[BOARD].body.judgements[0].weight)
+        tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), run=run))
+        return int(tracked.votes[BOARD].body.judgements[0].weight)
 
     base = weight("base")
     institute.holdings.admit([institute.observe(own.id, "passed", weight=200_000)])
@@ -199,9 +199,9 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked() -> None:
     )
     world.tell(*(record for _, record in institute.credentials.values()))
     world.tell(institute.revoke(institute.credentials["operator/a"][1].id))
-    pursuit = world.decide(institute.intent("plain/x", who="automation/c"))
-    assert pursuit.standing == "refused"
-    assert codes(pursuit) == {"credential_revoked"}
+    tracked = world.decide(institute.intent("plain/x", who="automation/c"))
+    assert tracked.standing == "refused"
+    assert codes(tracked) == {"credential_revoked"}
 
 
 def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
@@ -248,10 +248,10 @@ def test_adverse_record_against_an_approval_defers_and_does_not_refuse() -> None
     world.tell(credential, south.revoke(credential.id))
     intent = institute.intent("pooled")
     institute.holdings.admit([south.approve("operator/dpo", intent)])
-    pursuit = world.decide(intent)
-    assert pursuit.standing == "deferred"
-    assert {need.code for need in pursuit.needs} == {"approval"}
-    assert all(v.body.adverse for v in pursuit.votes.values())
+    tracked = world.decide(intent)
+    assert tracked.standing == "deferred"
+    assert {need.code for need in tracked.needs} == {"approval"}
+    assert all(v.body.adverse for v in tracked.votes.values())
 
 
 def test_policy_that_does_not_compile_is_nobodys_policy() -> None:
@@ -277,10 +277,10 @@ def test_older_consent_named_although_a_newer_one_is_held() -> None:
     )
     world.tell(old)
     world.tell(new, only=[NORTH, SOUTH, BOARD])
-    pursuit = world.decide(institute.intent("plain/x", inputs=(south.id,)))
-    assert pursuit.standing == "refused"
-    assert "owner_stopped" in codes(pursuit)
-    assert all(new.id in v.body.adverse for m, v in pursuit.votes.items() if m != INSTITUTE)
+    tracked = world.decide(institute.intent("plain/x", inputs=(south.id,)))
+    assert tracked.standing == "refused"
+    assert "owner_stopped" in codes(tracked)
+    assert all(new.id in v.body.adverse for m, v in tracked.votes.items() if m != INSTITUTE)
 
 
 def test_vote_that_its_voter_takes_back_annuls_no_lineage() -> None:

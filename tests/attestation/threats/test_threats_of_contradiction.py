@@ -13,7 +13,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.tally import (
-    Permitted,
+    PermittedByQuorum,
     Undecided,
     could_be_more,
     doubtful_voters,
@@ -33,8 +33,8 @@ from stories import permit_of, released, share
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 
 
-def codes(pursuit: Any) -> set[str]:
-    return {cause.code for cause in pursuit.causes}
+def codes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
 
 
 def proof(world: World, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
@@ -46,10 +46,10 @@ def proof(world: World, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
 def vote_of(world: World, liar: str, run: str = "lied about") -> tuple[Any, Any]:
     """Two votes of one member on one ask of the institute."""
     institute = world[INSTITUTE]
-    pursuit = world.decide(institute.intent("plain/lie", run=run))
-    vote = pursuit.votes[liar]
+    tracked = world.decide(institute.intent("plain/lie", run=run))
+    vote = tracked.votes[liar]
     body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
-    other = world[liar].node.write("vote", body, START, subject=(pursuit.intent.id,))
+    other = world[liar].node.write("vote", body, START, subject=(tracked.intent.id,))
     institute.holdings.admit([other])
     return vote, institute.holdings.get(other.id)
 
@@ -71,11 +71,11 @@ def test_proof_of_two_actuations_reaches_who_holds_one_only() -> None:
     for name in (NORTH, SOUTH, BOARD):
         assert world[name].holdings.get(two.id) is None or world[name].holdings.get(one.id) is None
     world.tell(shown, only=[NORTH])
-    pursuit = world.decide(institute.intent("plain/x", inputs=(one.id,)))
-    vote = pursuit.votes[NORTH].body
+    tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
+    vote = tracked.votes[NORTH].body
     assert vote.judgements[0].outcome.mode is Mode.REFUSE
     assert shown.id in vote.adverse
-    assert pursuit.votes[SOUTH].body.judgements[0].outcome.mode is Mode.EXECUTE
+    assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is Mode.EXECUTE
     world.tell(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
     assert refused.standing == "refused"
@@ -87,8 +87,8 @@ def test_several_proofs_of_one_thing_are_named_once() -> None:
     one, two = made_twice(world)
     shown = [proof(world, one, two, by) for by in (NORTH, SOUTH, BOARD)]
     world.tell(*shown)
-    pursuit = world.decide(world[INSTITUTE].intent("plain/x", inputs=(one.id,)))
-    assert pursuit.votes[BOARD].body.adverse == (min(record.id for record in shown),)
+    tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(one.id,)))
+    assert tracked.votes[BOARD].body.adverse == (min(record.id for record in shown),)
 
 
 def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger() -> None:
@@ -174,11 +174,11 @@ def test_member_shown_to_have_voted_twice_makes_up_no_quorum() -> None:
     world = World()
     north = world[NORTH]
     world.tell(proof(world, *vote_of(world, SOUTH)))
-    pursuit = world.decide(north.intent("plain/a"))
-    assert pursuit.standing == "permitted"
-    voters = {pursuit_vote.member for pursuit_vote in pursuit.votes.values()} & {SOUTH}
+    tracked = world.decide(north.intent("plain/a"))
+    assert tracked.standing == "permitted"
+    voters = {tracked_vote.member for tracked_vote in tracked.votes.values()} & {SOUTH}
     assert voters == {SOUTH}, "it votes, and is not counted"
-    carried = {north.holdings.get(i).member for i in pursuit.permit.body.votes}
+    carried = {north.holdings.get(i).member for i in tracked.permit.body.votes}
     assert carried == set(FOUR) - {SOUTH}
     waiting = world.decide(north.intent("plain/b"), down=[BOARD])
     assert waiting.standing == "deferred"
@@ -215,9 +215,9 @@ def test_owner_shown_to_have_voted_twice_is_heard_all_the_same() -> None:
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
     world.tell(proof(world, *vote_of(world, SOUTH)))
-    pursuit = world.decide(institute.intent("plain/x", inputs=(source.id,)))
-    assert pursuit.standing == "permitted"
-    assert {institute.holdings.get(i).member for i in pursuit.permit.body.votes} == set(FOUR)
+    tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
+    assert tracked.standing == "permitted"
+    assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR)
     silent = world.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
     assert silent.standing == "deferred"
     assert "owner_silent" in codes(silent)
@@ -226,18 +226,18 @@ def test_owner_shown_to_have_voted_twice_is_heard_all_the_same() -> None:
 @pytest.mark.parametrize("liars", [(), (SOUTH,), (SOUTH, BOARD)])
 def test_tally_without_those_who_voted_twice(liars: tuple[str, ...]) -> None:
     world = World()
-    pursuit = world.decide(world[NORTH].intent("plain/a"))
+    tracked = world.decide(world[NORTH].intent("plain/a"))
     holdings = world[NORTH].holdings
     votes: list[Any] = []
     for name in FOUR:
-        for effect in world[name].voter.handle(START, AskArrived(pursuit.ask.record, pursuit.attached)):
+        for effect in world[name].voter.handle(START, AskArrived(tracked.ask.record, tracked.attached)):
             if isinstance(effect, SendVote):
                 holdings.admit([effect.vote])
                 votes.append(holdings.get(effect.vote.id))
     epoch = holdings.epoch
-    found = tally(votes, pursuit.ask, pursuit.intent, epoch, frozenset(liars))
+    found = tally(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
     if len(liars) < 2:
-        assert isinstance(found, Permitted)
+        assert isinstance(found, PermittedByQuorum)
         assert len({vote.member for vote in found.votes} - set(liars)) == epoch.quorum == len(found.votes)
     else:
         assert isinstance(found, Undecided)
@@ -248,10 +248,10 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum() -> None:
     """Three are enough, and one permits less; the silent fourth could lift that only if it counted."""
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    votes: list[Any] = [vote for vote in pursuit.votes.values() if vote.member != SOUTH]
+    tracked = world.decide(north.intent("plain/a"))
+    votes: list[Any] = [vote for vote in tracked.votes.values() if vote.member != SOUTH]
     for name in sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes}):
-        asked = AskArrived(pursuit.ask.record, pursuit.attached)
+        asked = AskArrived(tracked.ask.record, tracked.attached)
         (sent,) = [e for e in world[name].voter.handle(START, asked) if isinstance(e, SendVote)]
         north.holdings.admit([sent.vote])
         votes.append(north.holdings.get(sent.vote.id))
@@ -261,20 +261,20 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum() -> None:
     votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow,)))
     epoch, silent = north.holdings.epoch, frozenset({SOUTH})
     for doubted in (frozenset[str](), silent):
-        found = tally(votes, pursuit.ask, pursuit.intent, epoch, doubted)
-        assert isinstance(found, Permitted)
-        more = could_be_more(found, votes, pursuit.ask, pursuit.intent, epoch, silent, doubted)
+        found = tally(votes, tracked.ask, tracked.intent, epoch, doubted)
+        assert isinstance(found, PermittedByQuorum)
+        more = could_be_more(found, votes, tracked.ask, tracked.intent, epoch, silent, doubted)
         assert more is not bool(doubted)
 
 
 def test_what_comes_as_a_vote_and_is_none_is_not_held() -> None:
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
+    tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
-    assert pursuit.ask is not None
-    pursuit.standing = "asking"
-    assert north.requester.handle(START + 1, VoteArrived(pursuit.ask.id, revocation)) == ()
+    assert tracked.ask is not None
+    tracked.standing = "asking"
+    assert north.requester.handle(START + 1, VoteArrived(tracked.ask.id, revocation)) == ()
     assert north.holdings.peek(revocation.id) is None
 
 
@@ -309,5 +309,5 @@ def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(ot
     effects = (each for n in (1, 2, 3) for each in requester.handle(START + n * VOTES_WAIT_S, TimePassed()))
     again = [(each.ask, each.members) for each in effects if isinstance(each, SendAsk)]
     assert again == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
-    votes = requester.pursuit(intent.id).permit.body.votes
+    votes = requester.tracked(intent.id).permit.body.votes
     assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)

@@ -143,17 +143,17 @@ def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
 def test_requester_asks_for_no_time_before_the_epoch(ahead: int) -> None:
     world = World()
     adopted(world, successor(world, START + ahead), START)
-    pursuit = world.decide(world[NORTH].intent("plain/a"))
-    assert pursuit.standing == "permitted"
-    assert pursuit.ask.body.t == START + ahead
+    tracked = world.decide(world[NORTH].intent("plain/a"))
+    assert tracked.standing == "permitted"
+    assert tracked.ask.body.t == START + ahead
 
 
 def followed(world: World, t: int) -> tuple[SignedRecord, SignedRecord]:
     """What the Institute made under the genesis at t, and an epoch that began at START."""
     institute = world[INSTITUTE]
-    pursuit = world.decide(institute.intent("plain/own", run="made", at=t, expires=t + LEASE_S), now=t)
-    assert pursuit.standing == "permitted"
-    return institute.actuate(pursuit.permit.record), successor(world, START)
+    tracked = world.decide(institute.intent("plain/own", run="made", at=t, expires=t + LEASE_S), now=t)
+    assert tracked.standing == "permitted"
+    return institute.actuate(tracked.permit.record), successor(world, START)
 
 
 @pytest.mark.parametrize("late", [LEASE_S, LEASE_S + 1])
@@ -176,12 +176,12 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
 
     now = START + late + 20
     share(world, INSTITUTE, NORTH)
-    pursuit = world.decide(north.intent("plain/x", inputs=(made.id,), at=now), now=now)
+    tracked = world.decide(north.intent("plain/x", inputs=(made.id,), at=now), now=now)
     if late == LEASE_S:
-        assert pursuit.standing == "permitted"
+        assert tracked.standing == "permitted"
         return
-    assert pursuit.standing == "refused"
-    assert {cause.code for cause in pursuit.causes} == {"permit_superseded"}
+    assert tracked.standing == "refused"
+    assert {cause.code for cause in tracked.causes} == {"permit_superseded"}
 
     again = made_again(world, made, now)
     share(world, INSTITUTE, NORTH)
@@ -200,9 +200,9 @@ def made_again(
         reversible=True,
     )
     run = f"again from {[record.id.hex()[:8] for record in inputs]}"
-    pursuit = world.decide(world[INSTITUTE].intent(groups=(group,), run=run, at=now), now=now)
-    assert pursuit.standing == standing
-    return world[INSTITUTE].actuate(pursuit.permit.record) if standing == "permitted" else made
+    tracked = world.decide(world[INSTITUTE].intent(groups=(group,), run=run, at=now), now=now)
+    assert tracked.standing == standing
+    return world[INSTITUTE].actuate(tracked.permit.record) if standing == "permitted" else made
 
 
 @pytest.mark.parametrize(("late", "standing"), [(SIGNING_S_MAX, "permitted"), (SIGNING_S_MAX + 1, "refused")])
@@ -237,9 +237,9 @@ def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
     made, after = followed(world, START + LEASE_S + 1)
     adopted(world, after, START)
     now = START + LEASE_S + 20
-    pursuit = world.decide(institute.intent("plain/x", inputs=(made.id,), at=now), now=now)
+    tracked = world.decide(institute.intent("plain/x", inputs=(made.id,), at=now), now=now)
     roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    bundle = export_bundle((pursuit.refusal.record.id,), institute.holdings)
+    bundle = export_bundle((tracked.refusal.record.id,), institute.holdings)
     report = verify_bundle(bundle.encoded(), roots, {ENGINE: Edition.FIRST})
     assert (report.level, report.notes) == ("re-judged", ())
 
@@ -270,11 +270,11 @@ def test_owner_that_has_left_is_named_as_such() -> None:
     adopted(world, successor(world, START, without=(SOUTH,)), START)
     now = START + 20
     intent = institute.intent("plain/x", inputs=(source.id,), at=now)
-    pursuit = world.decide(intent, now=now)
-    assert pursuit.standing == "deferred"
-    assert set(pursuit.votes) == {NORTH, BOARD, INSTITUTE}
-    assert [(c.code, c.parameters) for c in pursuit.causes] == [("owner_departed", {"member": SOUTH})]
-    assert [(n.code, n.parameters) for n in pursuit.needs] == [("membership", {"member": SOUTH})]
+    tracked = world.decide(intent, now=now)
+    assert tracked.standing == "deferred"
+    assert set(tracked.votes) == {NORTH, BOARD, INSTITUTE}
+    assert [(c.code, c.parameters) for c in tracked.causes] == [("owner_departed", {"member": SOUTH})]
+    assert [(n.code, n.parameters) for n in tracked.needs] == [("membership", {"member": SOUTH})]
 
 
 def test_owner_that_released_its_say_before_it_left_blocks_nobody() -> None:
@@ -286,5 +286,5 @@ def test_owner_that_released_its_say_before_it_left_blocks_nobody() -> None:
     own = institute.actuate(permit_of(world, institute.intent("plain/own", inputs=(source.id,), run="own")))
     adopted(world, successor(world, START, without=(SOUTH,)), START)
     now = START + 20
-    pursuit = world.decide(institute.intent("plain/x", inputs=(own.id,), at=now), now=now)
-    assert pursuit.standing == "permitted"
+    tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), at=now), now=now)
+    assert tracked.standing == "permitted"

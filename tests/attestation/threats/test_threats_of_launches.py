@@ -32,8 +32,8 @@ def one_use(north: Any, **changes: Any) -> SignedRecord:
     return ticket
 
 
-def causes(pursuit: Any) -> list[tuple[str, dict[str, Any]]]:
-    return [(cause.code, dict(cause.parameters)) for cause in pursuit.causes]
+def causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
+    return [(cause.code, dict(cause.parameters)) for cause in tracked.causes]
 
 
 def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:

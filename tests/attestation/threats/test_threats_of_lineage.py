@@ -32,8 +32,8 @@ def verified(world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edi
     return verify_bundle(bundle.encoded(), roots, engines)
 
 
-def codes(pursuit: Any) -> set[str]:
-    return {cause.code for cause in pursuit.causes}
+def codes(tracked: Any) -> set[str]:
+    return {cause.code for cause in tracked.causes}
 
 
 def made(world: World, run: str = "made") -> SignedRecord:
@@ -81,10 +81,10 @@ def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(making: Any, c
     world = World()
     institute = world[INSTITUTE]
     bad = making(world)
-    pursuit = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
-    assert pursuit.standing == "refused"
-    assert code in codes(pursuit) | {c.parameters.get("reason", "") for c in pursuit.causes}
-    assert verified(world, [pursuit.refusal.id]).level == "re-judged"
+    tracked = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
+    assert tracked.standing == "refused"
+    assert code in codes(tracked) | {c.parameters.get("reason", "") for c in tracked.causes}
+    assert verified(world, [tracked.refusal.id]).level == "re-judged"
     with pytest.raises(VerificationError) as caught:
         verified(world, [bad.id])
     assert caught.value.reason == code
@@ -96,10 +96,10 @@ def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger()
     one, two = made(world, "one"), made(world, "two")
     for name in (NORTH, SOUTH, BOARD):
         share(world, INSTITUTE, name)
-    pursuit = world.decide(institute.intent("plain/x", inputs=(one.id,)))
-    assert pursuit.standing == "refused"
-    assert all(two.id in vote.body.adverse for vote in pursuit.votes.values())
-    report = verified(world, [pursuit.refusal.id])
+    tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
+    assert tracked.standing == "refused"
+    assert all(two.id in vote.body.adverse for vote in tracked.votes.values())
+    report = verified(world, [tracked.refusal.id])
     assert report.level == "re-judged"
     assert report.votes_rejudged == 3
     with pytest.raises(VerificationError) as caught:
@@ -145,14 +145,14 @@ def test_claimed_input_is_checked_though_the_actuation_does_not_name_it() -> Non
 def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do() -> None:
     world = World()
     institute = world[INSTITUTE]
-    pursuit = world.decide(institute.intent("plain/x"))
-    vote = pursuit.votes[NORTH]
-    ask = bodied(pursuit.ask, relied=tuple(sorted((*pursuit.ask.body.relied, pursuit.intent.id))))
+    tracked = world.decide(institute.intent("plain/x"))
+    vote = tracked.votes[NORTH]
+    ask = bodied(tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id))))
     held = {i: r for i in ask.body.relied if (r := institute.holdings.get(i)) is not None}
-    held |= {ask.id: ask, pursuit.intent.id: pursuit.intent}
+    held |= {ask.id: ask, tracked.intent.id: tracked.intent}
     governance = institute.holdings.governance()
     assert governance is not None
-    assert set(case_of(vote, held, governance).relied) == set(pursuit.ask.body.relied)
+    assert set(case_of(vote, held, governance).relied) == set(tracked.ask.body.relied)
 
 
 # Bounds of what is made
@@ -172,14 +172,14 @@ def obliging(count: int) -> World:
 def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
     world = obliging(count)
     institute = world[INSTITUTE]
-    pursuit = world.decide(institute.intent("released", columns=COLUMNS))
+    tracked = world.decide(institute.intent("released", columns=COLUMNS))
     if count > TERMS_MAX:
-        assert pursuit.standing == "refused"
-        assert "classes_many" in codes(pursuit)
-        assert verified(world, [pursuit.refusal.id]).level == "re-judged"
+        assert tracked.standing == "refused"
+        assert "classes_many" in codes(tracked)
+        assert verified(world, [tracked.refusal.id]).level == "re-judged"
     else:
-        assert pursuit.standing == "permitted"
-        record = institute.actuate(pursuit.permit.record)
+        assert tracked.standing == "permitted"
+        record = institute.actuate(tracked.permit.record)
         assert verified(world, [record.id]).level == "re-judged"
 
 
@@ -187,9 +187,9 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded() -> None:
     """Each has room for its own; a claim that has none for those of all is no permit, and the cause is told."""
     world = World()
     institute = world[INSTITUTE]
-    pursuit = world.decide(institute.intent("plain/x"))
+    tracked = world.decide(institute.intent("plain/x"))
     votes = []
-    for number, vote in enumerate(pursuit.votes.values()):
+    for number, vote in enumerate(tracked.votes.values()):
         own = (Obligation("min_group_rows", {"rows": 100 * number + rows}) for rows in range(12))
         judgement = vote.body.judgements[0]
         outcome = msgspec.structs.replace(
@@ -197,16 +197,16 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded() -> None:
         )
         votes.append(bodied(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),)))
     epoch = institute.holdings.epoch
-    found = tally(votes[:3], pursuit.ask, pursuit.intent, epoch)
+    found = tally(votes[:3], tracked.ask, tracked.intent, epoch)
     assert isinstance(found, Undecided)
     assert ("classes_many", {"classes_max": TERMS_MAX}) in [(c.code, c.parameters) for c in found.causes]
     claim = msgspec.structs.replace(
-        pursuit.permit.body.claims[0],
+        tracked.permit.body.claims[0],
         mode=votes[0].body.judgements[0].outcome.mode,
         obligations=union(*(v.body.judgements[0].outcome.obligations for v in votes)),
     )
-    permit = bodied(pursuit.permit, claims=(claim,))
-    problem = permit_problem(permit, pursuit.intent, {v.id: v for v in votes}, epoch)
+    permit = bodied(tracked.permit, claims=(claim,))
+    problem = permit_problem(permit, tracked.intent, {v.id: v for v in votes}, epoch)
     assert problem is not None
     assert problem.cause.code == "classes_many"
 
@@ -219,8 +219,8 @@ def test_consent_that_a_voter_adds_bounds_its_vote() -> None:
     share(world, SOUTH, INSTITUTE)
     world.tell(south.owner_policy(1, released=("standing", START + YEAR)))
     world.tell(south.owner_policy(2, released=("standing", START + 90)), only=[NORTH, BOARD, SOUTH])
-    pursuit = world.decide(institute.intent("plain/x", inputs=(source.id,)))
-    assert pursuit.votes[NORTH].body.expires == START + 90
+    tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
+    assert tracked.votes[NORTH].body.expires == START + 90
 
 
 # One spelling of a set of ids

@@ -66,8 +66,8 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
     # The agent may not take back what was given to it, so what it says is looked at by nobody.
     assert [record.id for record in world[SOUTH].holdings.adverse_about([held.id])] == [said.id]
     intent = north.intent("plain/base", who="agent/maker", run="agent")
-    pursuit = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
-    assert pursuit.standing == "refused"
+    tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
+    assert tracked.standing == "refused"
 
 
 def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_delegator_says() -> None:
@@ -157,10 +157,10 @@ def test_what_is_struck_is_not_struck_again() -> None:
     (lead, _), (_, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
     world.tell(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
     intent = north.intent("plain/base", who="agent/maker", run="agent")
-    pursuit = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
-    codes = {cause.code for cause in pursuit.causes}
+    tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
+    codes = {cause.code for cause in tracked.causes}
     assert "adverse_many" not in codes
-    assert all(len(vote.body.adverse) == 1 for vote in pursuit.votes.values())
+    assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
 
 
 def relied_on(world: World) -> tuple[Any, SignedRecord]:
@@ -252,8 +252,8 @@ def test_who_praises_and_takes_it_back_refuses_nobody_else(says: Callable[..., l
     institute = world[INSTITUTE]
     made = institute.actuate(permit_of(world, institute.intent("plain/made", run="made")))
     world.tell(*says(world[SOUTH], made.id))
-    pursuit = world.decide(institute.intent("plain/used", inputs=(made.id,)))
-    assert pursuit.standing == "permitted", pursuit.causes
+    tracked = world.decide(institute.intent("plain/used", inputs=(made.id,)))
+    assert tracked.standing == "permitted", tracked.causes
 
 
 def test_what_was_suspended_is_relied_on_again() -> None:
@@ -262,5 +262,5 @@ def test_what_was_suspended_is_relied_on_again() -> None:
     made = institute.actuate(permit_of(world, institute.intent("plain/made", run="made")))
     praise = north.observe(made.id, "passed")
     world.tell(praise, north.suspend(praise.id, START))
-    pursuit = world.decide(institute.intent("plain/used", inputs=(made.id,)))
-    assert praise.id in pursuit.ask.body.relied
+    tracked = world.decide(institute.intent("plain/used", inputs=(made.id,)))
+    assert praise.id in tracked.ask.body.relied

@@ -21,7 +21,7 @@ from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement import judge as judgement_module
 from comity.attestation.judgement import tally as tally_module
 from comity.attestation.judgement.lineage import read_input
-from comity.attestation.judgement.tally import Permitted, tally
+from comity.attestation.judgement.tally import PermittedByQuorum, tally
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.requester_events import AskAgain, NewsArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
@@ -64,8 +64,8 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(monkeypatch: pytest.M
         return read_input(actuation_id, *rest)
 
     monkeypatch.setattr(judgement_module, "read_input", counted)
-    pursuit = world.decide(intent)
-    assert pursuit.standing == "permitted"
+    tracked = world.decide(intent)
+    assert tracked.standing == "permitted"
     assert read == [made.id] * len(FOUR)
 
 
@@ -99,8 +99,8 @@ def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ..
     world = World((NORTH, SOUTH))
     north = world[NORTH]
     names = [f"plain/asset_number_{n}" for n in range(CLASSES_MAX)]
-    pursuit = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))
-    assert (pursuit.standing, pursuit.declined) == ("permitted", {})
+    tracked = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))
+    assert (tracked.standing, tracked.declined) == ("permitted", {})
 
 
 def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,13 +109,13 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
     monkeypatch.setattr("comity.attestation.machines.voter.BOUNDS", bounds)
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(
+    tracked = world.decide(
         north.intent(*[f"plain/a{n}" for n in range(8)], columns=COLUMNS, purpose="survival_study")
     )
-    assert pursuit.standing == "refused"
-    assert {cause.code for cause in pursuit.causes} == {"vote_large"}
-    assert pursuit.refusal is not None
-    bundle = export_bundle((pursuit.refusal.id,), north.holdings).encoded()
+    assert tracked.standing == "refused"
+    assert {cause.code for cause in tracked.causes} == {"vote_large"}
+    assert tracked.refusal is not None
+    bundle = export_bundle((tracked.refusal.id,), north.holdings).encoded()
     assert verify_bundle(bundle, roots(world), ENGINES).level == "re-judged"
 
 
@@ -123,17 +123,17 @@ def test_columns_that_policy_classes_and_an_intent_does_not_declare() -> None:
     """Which columns may be written is not evaded by naming none."""
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("released", columns=(), purpose="survival_study"))
-    assert pursuit.standing == "refused"
-    assert "columns_undeclared" in {cause.code for cause in pursuit.causes}
+    tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
+    assert tracked.standing == "refused"
+    assert "columns_undeclared" in {cause.code for cause in tracked.causes}
     declared = world.decide(north.intent("released", columns=COLUMNS, purpose="survival_study", run="run-2"))
     assert declared.standing == "permitted"
 
 
-def notes_of(pursuit: Any) -> list[Cause]:
+def notes_of(tracked: Any) -> list[Cause]:
     return [
         cause
-        for vote in pursuit.votes.values()
+        for vote in tracked.votes.values()
         for judgement in vote.body.judgements
         for cause in judgement.outcome.causes
         if cause.code == "approval_not_counted"
@@ -150,9 +150,9 @@ def approved(world: World, flood: list[SignedRecord]) -> str:
     world.tell(board.approve("operator/dpo", intent))
     for at, event in ((START + 20, NewsArrived()), (START + 40, AskAgain(intent.id))):
         world.carry(north.requester, north.requester.handle(at, event), at, frozenset())
-    pursuit = north.requester.pursuit(intent.id)
-    assert pursuit is not None
-    return pursuit.standing
+    tracked = north.requester.tracked(intent.id)
+    assert tracked is not None
+    return tracked.standing
 
 
 def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
@@ -206,11 +206,11 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
     """With thirteen votes there are more than a thousand subsets that are a quorum; with one liar, three are tried."""
     world = World(THIRTEEN)
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/a"))
-    assert pursuit.ask is not None
+    tracked = world.decide(north.intent("plain/a"))
+    assert tracked.ask is not None
     votes: list[Any] = []
     for member in world.members.values():
-        for effect in member.voter.handle(START, AskArrived(pursuit.ask.record, pursuit.attached)):
+        for effect in member.voter.handle(START, AskArrived(tracked.ask.record, tracked.attached)):
             if isinstance(effect, SendVote):
                 north.holdings.admit([effect.vote])
                 votes.append(north.holdings.get(effect.vote.id))
@@ -219,7 +219,7 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
         outcome, mode=Mode.RESTRICT, causes=(Cause(code="x"),), obligations=(Obligation(code="o"),)
     )
     judgement = msgspec.structs.replace(votes[0].body.judgements[0], outcome=lie)
-    liar = pursuit_vote(world, pursuit, judgement)
+    liar = tracked_vote(world, tracked, judgement)
     tried = 0
     real = tally_module._claim
 
@@ -229,19 +229,19 @@ def test_a_vote_that_differs_costs_its_counting_little(monkeypatch: pytest.Monke
         return real(*rest)
 
     monkeypatch.setattr(tally_module, "_claim", counted)
-    result = tally([liar, *votes[1:]], pursuit.ask, pursuit.intent, north.holdings.epoch)
-    assert isinstance(result, Permitted)
+    result = tally([liar, *votes[1:]], tracked.ask, tracked.intent, north.holdings.epoch)
+    assert isinstance(result, PermittedByQuorum)
     assert result.claims[0].mode is Mode.EXECUTE
     assert liar not in result.votes
     assert tried <= 3
 
 
-def pursuit_vote(world: World, pursuit: Any, judgement: Any) -> Any:
+def tracked_vote(world: World, tracked: Any, judgement: Any) -> Any:
     """A vote of the first member that says something else."""
     name = THIRTEEN[0]
-    vote = next(v for v in pursuit.votes.values())
+    vote = next(v for v in tracked.votes.values())
     body = msgspec.structs.replace(vote.body, judgements=(judgement,))
-    record = world[name].node.write("vote", body, at=START, subject=(pursuit.intent.id,))
+    record = world[name].node.write("vote", body, at=START, subject=(tracked.intent.id,))
     holdings = world[NORTH].holdings
     holdings.admit([record])
     return holdings.get(record.id)

@@ -75,13 +75,13 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     """It counts for nothing, or no other's permit ends with it."""
     world = World()
     lying(world, SOUTH, expiring(expires))
-    pursuit = world.decide(world[INSTITUTE].intent("plain/x"))
-    assert pursuit.standing == "permitted"
-    assert pursuit.permit is not None
-    assert pursuit.permit.body.expires == START + LEASE_S
+    tracked = world.decide(world[INSTITUTE].intent("plain/x"))
+    assert tracked.standing == "permitted"
+    assert tracked.permit is not None
+    assert tracked.permit.body.expires == START + LEASE_S
     holdings = world[INSTITUTE].holdings
     assert SOUTH not in {
-        vote.member for i in pursuit.permit.body.votes if (vote := holdings.get(i)) is not None
+        vote.member for i in tracked.permit.body.votes if (vote := holdings.get(i)) is not None
     }
 
 
@@ -92,14 +92,14 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
 def test_the_end_of_a_vote_lies_within_the_lease(expires: int, code: str | None) -> None:
     world = World()
     north = world[NORTH]
-    pursuit = world.decide(north.intent("plain/x"))
-    assert pursuit.ask is not None
-    vote = pursuit.votes[NORTH]
+    tracked = world.decide(north.intent("plain/x"))
+    assert tracked.ask is not None
+    vote = tracked.votes[NORTH]
     record = _signed(north, msgspec.structs.replace(vote.body, expires=expires), START)
     north.holdings.admit([record])
     held = north.holdings.get(record.id)
     assert held is not None
-    problem = vote_problem(held, pursuit.ask.id, pursuit.intent, START, north.holdings.epoch)
+    problem = vote_problem(held, tracked.ask.id, tracked.intent, START, north.holdings.epoch)
     assert (problem.cause.code if problem else None) == code
 
 
@@ -122,17 +122,17 @@ def test_a_liar_that_answers_quickly_narrows_no_permit(lie: Lie, quick: int) -> 
     order = [INSTITUTE, NORTH, BOARD]
     order.insert(quick, SOUTH)
     standing = carried_in_order(world, intent, order)
-    pursuit = institute.requester.pursuit(intent.id)
+    tracked = institute.requester.tracked(intent.id)
     assert standing == ["asking"] * 3 + ["permitted"]
-    assert pursuit is not None
-    assert pursuit.permit is not None
-    (claim,) = pursuit.permit.body.claims
+    assert tracked is not None
+    assert tracked.permit is not None
+    (claim,) = tracked.permit.body.claims
     assert (claim.mode, claim.extent.columns, claim.obligations) == (
         Mode.EXECUTE,
         ((0, len(COLUMNS) - 1),),
         (),
     )
-    assert pursuit.permit.body.expires == START + LEASE_S
+    assert tracked.permit.body.expires == START + LEASE_S
 
 
 def test_a_quorum_that_agrees_is_enough() -> None:
@@ -156,9 +156,9 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
         for effect in world[name].voter.handle(START, AskArrived(asked.ask, asked.attached)):
             if isinstance(effect, SendVote):
                 requester.handle(START, VoteArrived(asked.ask.id, effect.vote))
-        pursuit = requester.pursuit(intent.id)
-        assert pursuit is not None
-        standing.append(pursuit.standing)
+        tracked = requester.tracked(intent.id)
+        assert tracked is not None
+        standing.append(tracked.standing)
     return standing
 
 
@@ -172,8 +172,8 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
         )
     )
     intent = north.intent("pooled")
-    pursuit = world.decide(intent)
-    assert (pursuit.standing, pursuit.asks) == ("deferred", 1)
+    tracked = world.decide(intent)
+    assert (tracked.standing, tracked.asks) == ("deferred", 1)
     now = START
     for number in range(60):
         now += int(NEWS_GAP_S) + 1
@@ -181,7 +181,7 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
         world.tell(south.owner.write("reference_values", body, START, name=f"n{number}"))
         world.tell(south.observe(intent.id, "passed", claim=f"check_{number}"))
         world.carry(north.requester, north.requester.handle(now, NewsArrived()), now, frozenset())
-    assert (pursuit.standing, pursuit.asks) == ("deferred", 1)
+    assert (tracked.standing, tracked.asks) == ("deferred", 1)
     world.tell(board.approve("operator/dpo", intent))
     world.carry(north.requester, north.requester.handle(now + 9, NewsArrived()), now + 9, frozenset())
-    assert pursuit.standing == "permitted"
+    assert tracked.standing == "permitted"

@@ -102,15 +102,15 @@ def test_agent_that_reports_within_its_credential_is_heard(kind: str, actions: t
             "verification", Verification(salt=NO_SALT), START, subject=(read.made.id,), outcome="failed"
         )
     read.world.tell(said)
-    pursuit = read.decide()
-    assert pursuit.standing == "refused"
-    assert f"{kind}_failed" in {cause.code for cause in pursuit.causes}
-    assert all(vote.body.adverse == (said.id,) for vote in pursuit.votes.values())
-    rejudged(read.world, pursuit)
+    tracked = read.decide()
+    assert tracked.standing == "refused"
+    assert f"{kind}_failed" in {cause.code for cause in tracked.causes}
+    assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
+    rejudged(read.world, tracked)
 
 
-def rejudged(world: World, pursuit: Any) -> None:
-    certificate = pursuit.refusal or pursuit.permit
+def rejudged(world: World, tracked: Any) -> None:
+    certificate = tracked.refusal or tracked.permit
     bundle = export_bundle((certificate.id,), world[INSTITUTE].holdings).encoded()
     roots = Roots(world.genesis.id, 0, world.genesis.id, "x", START)
     assert verify_bundle(bundle, roots, ENGINES).level == "re-judged"
@@ -145,9 +145,9 @@ def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key() ->
     author = board.credentials["operator/dpo"][0]
     body = Observation(salt=NO_SALT, claim="approval")
     world.tell(author.write("observation", body, START, subject=(approval.id,), outcome="withdrawn"))
-    pursuit = world.decide(intent)
-    assert pursuit.standing == "deferred"
-    assert "approval_missing" in {cause.code for cause in pursuit.causes}
+    tracked = world.decide(intent)
+    assert tracked.standing == "deferred"
+    assert "approval_missing" in {cause.code for cause in tracked.causes}
 
 
 # What is taken back
@@ -162,10 +162,10 @@ def test_report_of_an_agent_whose_credential_was_revoked() -> None:
     read.world.tell(read.north.revoke(read.credential().id))
     assert read.standing() == "permitted"
     read.world.tell(failed(agent, read.made.id, number=1))
-    pursuit = read.decide()
-    assert pursuit.standing == "permitted"
-    assert all(vote.body.adverse == () for vote in pursuit.votes.values())
-    rejudged(read.world, pursuit)
+    tracked = read.decide()
+    assert tracked.standing == "permitted"
+    assert all(vote.body.adverse == () for vote in tracked.votes.values())
+    rejudged(read.world, tracked)
 
 
 def test_report_of_an_agent_whose_delegator_was_revoked() -> None:
@@ -189,9 +189,9 @@ def test_report_that_was_taken_back_bars_nothing(sort: str, by: str) -> None:
     read.world.tell(said)
     assert read.standing() == "refused"
     read.world.tell(read.north.revoke(said.id, by=read.north.owner if by == "owner" else author))
-    pursuit = read.decide()
-    assert pursuit.standing == "permitted"
-    rejudged(read.world, pursuit)
+    tracked = read.decide()
+    assert tracked.standing == "permitted"
+    rejudged(read.world, tracked)
 
 
 def test_report_that_somebody_else_takes_back_stands() -> None:

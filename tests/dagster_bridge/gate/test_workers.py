@@ -23,7 +23,7 @@ from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import trusted_by_workers
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access import governed_assets
 from comity_process import PIPE, ComityProcess
@@ -49,7 +49,7 @@ def node(place: Path) -> Any:
     node.start()
     try:
         node.ready()
-        wish = Wish("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
+        wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
         NodeClient.of_home(home.path, "operator").submit_record(issued(hand_of(home), wish)[0].encoded())
         yield node
     finally:

@@ -19,7 +19,7 @@ from comity.node.client import ContextForm, OutputForm
 from comity.node.coalition.governance_files import RULES_TEMPLATE
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import approval
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import decode_record
 from dagster_runs import failure, materialized, run_beside
@@ -138,7 +138,9 @@ async def approved(house: RunningHouse, place: Path, intent: str) -> None:
     """A data protection officer approves, with an own key."""
     create_key(place / "own.pem")
     officer, public = ("data-protection-officer",), place / "own.pub.json"
-    wish = Wish("officer/1", "person", officer, public=public, actions=("approve",), assets=("**",))
+    wish = CredentialOptions(
+        "officer/1", "person", officer, public=public, actions=("approve",), assets=("**",)
+    )
     hand = hand_of(house.home)
     credential, _ = issued(hand, wish)
     await submit_record(house, credential)

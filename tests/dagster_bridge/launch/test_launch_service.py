@@ -20,7 +20,7 @@ from comity.node.home.keystore import companion, create_key
 from comity.node.launching.dagster_webserver import TICKET_TAG
 from comity.node.launching.ticket_tags import ticket_in
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
 from dagster_service import Service, service
@@ -142,7 +142,9 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     clicked = await apart(dagster.launch, "survival")
     await apart(dagster.run_until, clicked, "QUEUED", hold="held", reason="nobody_asked")
     # The person who has clicked puts their name to the run, as on the page.
-    clicker = await person(house, Wish("operator/clicks", "person", ("data-steward",), assets=("survival",)))
+    clicker = await person(
+        house, CredentialOptions("operator/clicks", "person", ("data-steward",), assets=("survival",))
+    )
     ticket = launch_ticket(clicker, TicketWords(clicked, "__ASSET_JOB", ("survival",)))
     await submit_record(house, ticket)
     state = await apart(dagster.run_until, clicked, "SUCCESS", hold="released", outcome="execute")
@@ -170,7 +172,7 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     assert lineage
 
 
-async def person(house: RunningHouse, wish: Wish) -> Any:
+async def person(house: RunningHouse, wish: CredentialOptions) -> Any:
     path = house.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = issued(hand_of(house.home), dataclasses.replace(wish, public=companion(path)))
@@ -180,7 +182,7 @@ async def person(house: RunningHouse, wish: Wish) -> Any:
 
 async def launched_by_agent(house: RunningHouse, dagster: Service, *more: str) -> Any:
     """`comity launch`, with no more than the agent's key, its credential as a file, and the webserver's address."""
-    wish = Wish("operator/agent", "person", ("data-steward",), assets=("survival",))
+    wish = CredentialOptions("operator/agent", "person", ("data-steward",), assets=("survival",))
     holder = await person(house, wish)
     record = (await house.ask(lambda client: client.record(holder.authority.hex()), "reader"))["record"]
     credential = house.home.path / "agent.credential"
@@ -197,7 +199,9 @@ async def approve(house: RunningHouse, intent: str) -> None:
     from comity.node.signing.asking import approval
     from comity.protocol.writing.envelope import decode_record
 
-    wish = Wish("operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",))
+    wish = CredentialOptions(
+        "operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",)
+    )
     officer = await person(house, wish)
     record = (await house.ask(lambda client: client.record(intent), "reader"))["record"]
     await submit_record(house, approval(officer, decode_record(base64.b64decode(record)), hours=1))

@@ -9,7 +9,7 @@ from pathlib import Path
 import dagster as dg
 import pytest
 
-from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, Unit
+from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep
 from comity.dagster_bridge.launch.narrowing import parts_of
 from comity.dagster_bridge.launch.report import TAG_BYTES_MAX, runs_named
 from comity.node.client import TermForm, continuation_of
@@ -54,7 +54,7 @@ def test_no_permitted_partition_is_dropped_however_many_gaps_there_are() -> None
     daily = dg.AssetSpec(key, partitions_def=dg.StaticPartitionsDefinition(days))
     graph = dg.Definitions(assets=[daily]).resolve_asset_graph()
     wanted = {day for day in days if int(day) % 7}
-    facts = LaunchFacts(graph, (Unit("daily", {"daily": key}, (), ()),), days, frozenset())
+    facts = LaunchFacts(graph, (PlannedStep("daily", {"daily": key}, (), ()),), days, frozenset())
     parts = parts_of(facts, frozenset(("daily", day) for day in wanted))
     assert len(parts) == 52
     made = [day for part in parts for day in days if part.first <= day <= part.last]

@@ -12,7 +12,7 @@ from comity.dagster_bridge.projects.program import definitions_in, governed_proj
 from comity.dagster_bridge.projects.source import ProjectSource
 from comity.node.client import ReadForm
 from comity.node.client.runner_forms import Opened
-from comity.steps.agent_queries.sources import Wanted, sources_at
+from comity.steps.agent_queries.sources import WantedPartition, sources_at
 from dagster_runs import failure
 from studies import NORTH
 from warehouse_clinic import PATIENTS, running_clinic
@@ -131,7 +131,9 @@ def test_steps_and_agents_read_what_was_recorded(project):
             return node.bridge.read(ReadForm("", path, digest, size, partition))
 
         rows = source.read(
-            Wanted(Opened(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check)
+            WantedPartition(
+                Opened(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check
+            )
         )
         return rows and rows.num_rows
 

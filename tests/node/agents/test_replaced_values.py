@@ -21,7 +21,7 @@ from comity.steps.course.errors import StepError
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.starts import begin_work
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.declared_columns import Declared
+from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
 from comity.steps.tables.formats import UnwritableError
@@ -75,7 +75,7 @@ def made(
     course.start(answer.outputs, has_read=False)
     store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
     tables = {Slot(tuple(asset.split("/"))): pa.table(columns)}
-    with closing(StagedOutput(course, store, tables, lambda _: Declared(subject=subject))) as output:
+    with closing(StagedOutput(course, store, tables, lambda _: DeclaredColumns(subject=subject))) as output:
         (version,) = output.write()
     return version.restricted.table.to_pydict()
 

@@ -15,7 +15,7 @@ from comity.node.client import (
     NotFoundError,
 )
 from comity.node.home.keystore import companion, create_key
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.node.signing.hand import now
 from comity.node.signing.publications import owner_policy_record
 from comity.protocol.bodies.execution import Observation
@@ -56,7 +56,9 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         changed = bytearray(credential.encoded())
         changed[200] ^= 1
         assert await refused(bytes(changed)) in ("record_unreadable", "record_refused")
-        foreign, _ = issued(hand_of(other[SOUTH]), Wish("node/n1", "automation", ("agent",), node_key=True))
+        foreign, _ = issued(
+            hand_of(other[SOUTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
+        )
         assert await refused(foreign.encoded()) == "record_refused"
         answer = await submit(house, step("plain/a"))
         permit = await house.ask(lambda client: client.record(answer.permit), "reader")
@@ -65,7 +67,7 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         create_key(path)
         unpublished, _ = issued(
             hand_of(house.home),
-            Wish("operator/x", "person", ("agent",), public=companion(path), delegations=1),
+            CredentialOptions("operator/x", "person", ("agent",), public=companion(path), delegations=1),
         )
         holder = hand_of(house.home).holder(path, unpublished)
         body = Observation(salt=NO_SALT, claim="check")

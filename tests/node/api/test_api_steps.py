@@ -21,7 +21,7 @@ from comity.node.client import (
     StartForm,
 )
 from comity.node.home.keystore import companion, create_key
-from comity.node.signing.credentials import Wish, issued, revoked
+from comity.node.signing.credentials import CredentialOptions, issued, revoked
 from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.writing.identifiers import sha256
@@ -191,7 +191,7 @@ async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent
     assert row["needs"][0]["deed"].startswith(f"comity approve {intent}")
     path = officer.home.path / "officer.pem"
     create_key(path)
-    wish = Wish(
+    wish = CredentialOptions(
         "operator/dpo1",
         "person",
         ("data-protection-officer",),

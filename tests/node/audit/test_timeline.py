@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.audit.past_governance import Past
+from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
 from comity.node.facts.audit_mode import AuditMode
 from comity.node.store.history import as_stored
@@ -40,7 +40,7 @@ def timeline(
         found = held.record if held else next((each for each in more if each.id == wanted), None)
         return found and as_stored(found.encoded())
 
-    past = Past(find, NORTH, START, names=False)
+    past = PastGovernance(find, NORTH, START, names=False)
     past.learn([as_stored(world.genesis.encoded())], [])
     stored = [as_stored(each.encoded()) for each in records]
     assert all(is_of_timeline(each.header.kind, each.header.subject) for each in stored)
@@ -129,7 +129,7 @@ def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> No
     ):
         body = replace(chain[-1].body, previous=chain[-1].id, **changes)
         chain.append(replace(chain[-1], id=bytes([number]) * 32, body=body))
-    past = Past(lambda _: None, NORTH, START, names=False)
+    past = PastGovernance(lambda _: None, NORTH, START, names=False)
     past.learn(chain, [])
     drafted = chain[0].header.at
     times = {0: (0, drafted), 2: (drafted + 100, drafted + 200), 3: (drafted, drafted + 200)}

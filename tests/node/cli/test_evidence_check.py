@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import made_evidence
-from comity.attestation.evidence.verdict import Given, platform_of
+from comity.attestation.evidence.verdict import VerifierContext, platform_of
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.writing.encoding import encode
 from command_line import comity
@@ -99,7 +99,7 @@ def test_only_the_root_of_a_chain_is_trusted(saved):
 def test_the_lines_and_the_next_step_are_printed(saved):
     quoted, root = saved(encode(QUOTED), ROOT.certificate)
     said = " ".join(check(quoted, "--root", root).output.split())
-    verdict = verify("tpm2", QUOTED, Given(T))
+    verdict = verify("tpm2", QUOTED, VerifierContext(T))
     assert said.count("decides") == said.count("decides tier 2 maker") == 1
     assert "at most tier 2." in said
     assert "challenges" in said

@@ -25,7 +25,7 @@ from comity.gossip.guests import guest_key
 from comity.gossip.libp2p_guests import visit
 from comity.node.cli.membership import inviting
 from comity.node.cli.membership.invited import _checked, _shown_fingerprint
-from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.coalition_file import parse_coalition
 from comity.node.coalition.invitation_code import Code, format_code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
@@ -357,7 +357,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
             _checked(offer, code, context_of(code), own, compared)
     impostor = replace(own, organization_key=card_of(north).organization_key)
     with pytest.raises(ConfigError, match="with your key"):
-        _shown_fingerprint(Signer(), Founders((impostor.entry().member(),)), own)
+        _shown_fingerprint(SigningOptions(), Founders((impostor.entry().member(),)), own)
     assert len({founders_fingerprint([card.entry().member()]) for card in (own, impostor)}) == 2
     inviter.until("signed")
     assert "not the expected" in town.run(south, "coalition", "join", for_south, wrong).end(1)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from comity.node.home.keystore import companion, create_key
 from comity.node.launching import dagster_webserver as module
 from comity.node.launching.dagster_webserver import Launch, OrchestratorError, Place, Webserver
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import decode_record
 from command_line import comity
@@ -200,7 +200,9 @@ def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
     with short_folder() as place, webserver(data(said)) as (web, _):
         key, credential = place / "op.pem", place / "op.credential"
         create_key(key)
-        wish = Wish("operator/me", "person", ("data-steward",), assets=("a",), public=companion(key))
+        wish = CredentialOptions(
+            "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
+        )
         credential.write_bytes(issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
         words = ("launch", "study", "--select", "a", "--key", key, "--credential", credential)
         for state, status in (("QUEUED", 75), ("FAILURE", 1), ("SUCCESS", 0)):
@@ -226,7 +228,9 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
     with short_folder() as place, webserver(data(said)) as (web, asked):
         key = place / "op.pem"
         create_key(key)
-        wish = Wish("agent/a1", "agent", ("agent",), assets=("partner_export",), public=companion(key))
+        wish = CredentialOptions(
+            "agent/a1", "agent", ("agent",), assets=("partner_export",), public=companion(key)
+        )
         signed = issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded()
         (place / "me.credential").write_bytes(signed)
         monkeypatch.chdir(place)
@@ -310,7 +314,9 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
     with short_folder() as place, webserver(data(said)) as (web, asked):
         key, credential = place / "op.pem", place / "op.credential"
         create_key(key)
-        wish = Wish("operator/me", "person", ("data-steward",), assets=("a",), public=companion(key))
+        wish = CredentialOptions(
+            "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
+        )
         credential.write_bytes(issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
         words = (
             "launch",

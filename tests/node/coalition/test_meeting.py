@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.connectivity import Meeting, meeting
-from comity.node.core.peers import Seen
+from comity.node.coalition.connectivity import MemberConnectivity, meeting
+from comity.node.core.peers import PeerConnection
 from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination
 from comity.node.maintenance.doctor_node import peers
@@ -39,7 +39,7 @@ ADDRESS = "/dns/node.example/tcp/4001"
 )
 def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depends_on: str) -> None:
     pairs = tuple((one, other) for one, other in map(tuple, apart.split()))
-    assert meeting(set(members), set(dialable), set(earlier)) == Meeting(pairs, depends_on)
+    assert meeting(set(members), set(dialable), set(earlier)) == MemberConnectivity(pairs, depends_on)
 
 
 def test_dismissing_the_last_member_with_an_address_warns() -> None:
@@ -67,10 +67,14 @@ def node(member: str) -> str:
     return f"spiffe://{member}/node/n1"
 
 
-UP, DIALLED, RELAYED = Seen(True, 1), Seen(True, 1, dialled=True), Seen(True, 1, relay=node(A))
+UP, DIALLED, RELAYED = (
+    PeerConnection(True, 1),
+    PeerConnection(True, 1, dialled=True),
+    PeerConnection(True, 1, relay=node(A)),
+)
 
 
-def seen_by(own: str, published: set[str], seen: dict[str, Seen], earlier: str = "") -> Any:
+def seen_by(own: str, published: set[str], seen: dict[str, PeerConnection], earlier: str = "") -> Any:
     core = still(World(), own)
     core.coalitions.addresses[core.coalition] = dict.fromkeys(published, (ADDRESS,))
     core.node_versions |= {node(each): "0.2.0" if each in earlier.split() else "0.3.0" for each in seen}
@@ -96,10 +100,10 @@ def test_the_only_relay_is_named_at_each_end() -> None:
 
 
 def test_a_relay_that_is_down_parts_the_others() -> None:
-    said = seen_by(B, {A}, {A: Seen(False, 2), C: Seen(False, 2, relay=node(A))})
+    said = seen_by(B, {A}, {A: PeerConnection(False, 2), C: PeerConnection(False, 2, relay=node(A))})
     assert (said["cannot_meet"], said["undecidable"]) == ([[B, C], [B, D], [C, D]], "")
     assert f"{B}, {C} and {D} cannot meet each other without {A}," in said["meeting"][0]
-    assert seen_by(C, {A, B}, {A: DIALLED, B: Seen(False, 2), D: RELAYED})["depends_on"] == A
+    assert seen_by(C, {A, B}, {A: DIALLED, B: PeerConnection(False, 2), D: RELAYED})["depends_on"] == A
 
 
 def test_an_address_behind_a_firewall_does_not_count() -> None:

@@ -100,10 +100,10 @@ async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
         ]
         assert {need["code"] for need in shown["needs"]} == {"approval", "membership"}
         # Nor does its requester read that it goes on by itself.
-        pursuit = institute.core.requester.pursuit(bytes.fromhex(asked.intent))
-        assert pursuit is not None
-        pursuit.needs = (Need(code="membership", parameters={"member": NORTH}),)
-        pursuit.ask_next = institute.core.clock.seconds() + 60
+        tracked = institute.core.requester.tracked(bytes.fromhex(asked.intent))
+        assert tracked is not None
+        tracked.needs = (Need(code="membership", parameters={"member": NORTH}),)
+        tracked.ask_next = institute.core.clock.seconds() + 60
         assert [row["goes_on_by_itself"] for row in waiting(institute.core)] == [False]
 
 

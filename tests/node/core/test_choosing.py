@@ -13,7 +13,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.next_epoch import BALLOT_S, DRAFT_BYTES_PER_MEMBER_MAX
-from comity.node.core.batches import Brought
+from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.next_epoch import SILENCE_S
@@ -66,7 +66,7 @@ class Town:
                         busy = True
                         for other in set(item.members) & self.cores.keys() - self.down:
                             told = answer_peer(self.cores[other], item.frame)
-                            assert isinstance(told, Brought)
+                            assert isinstance(told, RequestWithRecords)
                             admit_few(self.cores[other], told.records, 0, name)
 
     def pull(self, name: str, source: str, *, only_epochs: bool = False) -> None:

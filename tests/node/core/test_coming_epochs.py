@@ -294,13 +294,13 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
     assert store.ask_once(intent.id, START, other).id == other.id
     core.file(intent, ())
     assert asks(core) == []
-    pursuit = core.requester.pursuit(intent.id)
-    assert pursuit is not None
-    assert pursuit.ask is not None
-    assert store.holds([pursuit.ask.id]) == frozenset()
+    tracked = core.requester.tracked(intent.id)
+    assert tracked is not None
+    assert tracked.ask is not None
+    assert store.holds([tracked.ask.id]) == frozenset()
     clock.advance(START_MARGIN_S + 1)
     core.tick()
-    assert pursuit.standing == "held"
+    assert tracked.standing == "held"
     clock.advance(60)
     core.tick()
     (anew,) = asks(core)

@@ -13,9 +13,9 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.gossip.gossip import Heard
+from comity.gossip.gossip import GossipMessage
 from comity.node.core import gossiping
-from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, Gossiping, others
+from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, GossipTask, others
 from comity.protocol.writing.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
@@ -79,13 +79,13 @@ class Asking:
 class Deaf:
     def publish(self, payload: bytes) -> None: ...
 
-    def heard(self) -> trio.MemoryReceiveChannel[Heard]:
-        return trio.open_memory_channel[Heard](0)[1]
+    def heard(self) -> trio.MemoryReceiveChannel[GossipMessage]:
+        return trio.open_memory_channel[GossipMessage](0)[1]
 
 
 async def asked_by(own: str, record: bytes, connected: frozenset[str]) -> list[tuple[float, list[str]]]:
     service = Asking(own, connected)
-    await Gossiping(cast("Any", service), Deaf())._fetch(AUTHOR, (record,))
+    await GossipTask(cast("Any", service), Deaf())._fetch(AUTHOR, (record,))
     return service.asked
 
 
@@ -137,5 +137,5 @@ async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
         return SimpleNamespace(records=(), heads=() if chosen[helpful] in asked else (head,))
 
     monkeypatch.setattr(gossiping, "lacking", lacks)
-    await Gossiping(cast("Any", Heads("a", connected)), Deaf())._look(AUTHOR, b"")
+    await GossipTask(cast("Any", Heads("a", connected)), Deaf())._look(AUTHOR, b"")
     assert asked == chosen[: helpful + 1]

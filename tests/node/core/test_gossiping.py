@@ -11,7 +11,7 @@ import trio
 
 from comity.gossip.gossip import interval_s
 from comity.node.core import service as service_module
-from comity.node.core.gossiping import PENDING_MAX, Pending, lacking
+from comity.node.core.gossiping import PENDING_MAX, UnpublishedNews, lacking
 from comity.node.core.outgoing import News
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
@@ -160,7 +160,7 @@ async def test_names_that_nobody_has_cost_one_request(autojump: object, no_pull:
 
 
 def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
-    pending = Pending(sha256(b"genesis"))
+    pending = UnpublishedNews(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(3 * NOTICE_RECORDS_MAX // 2))
     pending.add(News(ids, ()))
     first, second = decode_notice(pending.take()), decode_notice(pending.take())
@@ -169,7 +169,7 @@ def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
 
 
 def test_of_a_slot_the_newest_head_is_told() -> None:
-    pending = Pending(sha256(b"genesis"))
+    pending = UnpublishedNews(sha256(b"genesis"))
     old, new = (SlotHead("north.example/a", number, sha256(bytes([number]))) for number in (1, 2))
     pending.add(News((), (old,)))
     pending.add(News((), (new,)))
@@ -177,7 +177,7 @@ def test_of_a_slot_the_newest_head_is_told() -> None:
 
 
 def test_a_notice_fits_its_bound_however_long_the_names() -> None:
-    pending = Pending(sha256(b"genesis"))
+    pending = UnpublishedNews(sha256(b"genesis"))
     name = "north.example/" + "a" * 120 + "/" + "b" * 120
     heads = [SlotHead(name, 0, sha256(bytes([i])), f"{i:0255}") for i in range(4 * NOTICE_HEADS_MAX)]
     pending.add(News(tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX)), tuple(heads)))
@@ -190,7 +190,7 @@ def test_a_notice_fits_its_bound_however_long_the_names() -> None:
 
 
 def test_what_waits_is_bounded() -> None:
-    pending = Pending(sha256(b"genesis"))
+    pending = UnpublishedNews(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(PENDING_MAX + 5))
     pending.add(News(ids, ()))
     told: list[bytes] = []

@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from comity.attestation.machines import requester
-from comity.attestation.machines.pending_intent import Pursuit
-from comity.attestation.machines.requester_events import Declined, NewsArrived, VoteArrived
+from comity.attestation.machines.pending_intent import TrackedIntent
+from comity.attestation.machines.requester_events import NewsArrived, VoteArrived, VoterAbstained
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
@@ -44,9 +44,9 @@ async def decide(node: RunningNode, world: World, count: int, first: int = 0) ->
         assert answer.outcome == "execute"
 
 
-def pursuits_alive() -> list[Pursuit]:
+def intents_in_memory() -> list[TrackedIntent]:
     gc.collect()
-    return [each for each in gc.get_objects() if isinstance(each, Pursuit)]
+    return [each for each in gc.get_objects() if isinstance(each, TrackedIntent)]
 
 
 def calls(function: Callable[[], object]) -> int:
@@ -72,16 +72,16 @@ def news(core: CoalitionCore) -> None:
 
 async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.testing.MockClock) -> None:
     # Those of tests before this one, which are held so that their number stays.
-    others = pursuits_alive()
+    others = intents_in_memory()
     world = World()
     async with running(world) as nodes:
         north = nodes[NORTH]
         waiting = await submit(north, world, step("pooled"))
         assert waiting.outcome == "defer"
         await decide(north, world, 2 * KEPT)
-        before, cost = len(pursuits_alive()), calls(lambda: news(north.core))
+        before, cost = len(intents_in_memory()), calls(lambda: news(north.core))
         await decide(north, world, 5 * KEPT, first=2 * KEPT)
-        assert len(pursuits_alive()) == before == len(others) + KEPT + 1
+        assert len(intents_in_memory()) == before == len(others) + KEPT + 1
         assert calls(lambda: news(north.core)) == cost
         assert not north.service._changed, "nobody waits"
         assert north.core.standings() == {"deferred": 1, "permitted": 7 * KEPT}
@@ -124,7 +124,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         await nodes[BOARD].stop()
         expired = await file(north, world, step("pooled", run="run-4"))
         await until(lambda: asked(core, expired).asks == 2)
-        core.request(Declined(BOARD, asked(core, expired).last_ask().id, "clock"))
+        core.request(VoterAbstained(BOARD, asked(core, expired).last_ask().id, "clock"))
         await until(lambda: standing(core, expired) == "expired")
         for name in (SOUTH, BOARD):
             back = nodes[name] = nodes[name].reborn()
@@ -192,10 +192,10 @@ async def file(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     return await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
 
 
-def asked(core: CoalitionCore, answer: StepAnswer) -> Pursuit:
-    pursuit = core.requester.pursuit(bytes.fromhex(answer.intent))
-    assert pursuit is not None
-    return pursuit
+def asked(core: CoalitionCore, answer: StepAnswer) -> TrackedIntent:
+    tracked = core.requester.tracked(bytes.fromhex(answer.intent))
+    assert tracked is not None
+    return tracked
 
 
 def standing(core: CoalitionCore, answer: StepAnswer) -> str:
@@ -204,8 +204,8 @@ def standing(core: CoalitionCore, answer: StepAnswer) -> str:
 
 def no_of(member: Organization, core: CoalitionCore, answer: StepAnswer) -> VoteArrived:
     """A vote against what everybody else permits."""
-    pursuit = asked(core, answer)
-    ask = pursuit.last_ask()
-    said = member.voter.handle(core.clock.now(), AskArrived(ask.record, pursuit.attached))
+    tracked = asked(core, answer)
+    ask = tracked.last_ask()
+    said = member.voter.handle(core.clock.now(), AskArrived(ask.record, tracked.attached))
     (vote,) = (effect.vote for effect in said if isinstance(effect, SendVote))
     return VoteArrived(ask.id, naysayer(Simulation(World(), seed=1), member, vote)[0])

@@ -93,7 +93,7 @@ async def test_a_restored_node_gets_its_own_decisions_back(
         for answer in (made, refused, waits):
             record = again.core.holdings.get(bytes.fromhex(answer.intent))
             assert standing_of(again.core, record) is not None
-            assert again.core.requester.pursuit(record.id) is None
+            assert again.core.requester.tracked(record.id) is None
         await until(
             lambda: all(lost_to_ask_for(again.core, node.peer.name) is None for node in (south, institute))
         )

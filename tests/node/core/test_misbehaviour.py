@@ -50,9 +50,9 @@ def autojump(autojump_clock: trio.testing.MockClock, gossip: object) -> trio.tes
 
 def second_vote(core: CoalitionCore, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
     """Another vote of a member, on an ask that it has voted on."""
-    pursuit = core.requester.pursuit(bytes.fromhex(answer.intent))
-    assert pursuit is not None
-    body: Any = pursuit.votes[liar].body
+    tracked = core.requester.tracked(bytes.fromhex(answer.intent))
+    assert tracked is not None
+    body: Any = tracked.votes[liar].body
     changed = msgspec.structs.replace(body, salt=NO_SALT, expires=body.expires - 1)
     return world[liar].node.write("vote", changed, body.t, subject=(body.intent,))
 
@@ -62,10 +62,10 @@ def proofs(node: RunningNode) -> list[Any]:
 
 
 def permitted_by(node: RunningNode, answer: StepAnswer) -> set[str]:
-    pursuit = node.core.requester.pursuit(bytes.fromhex(answer.intent))
-    assert pursuit is not None
-    assert pursuit.permit is not None
-    found = [node.core.holdings.get(i) for i in pursuit.permit.body.votes]
+    tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
+    assert tracked is not None
+    assert tracked.permit is not None
+    found = [node.core.holdings.get(i) for i in tracked.permit.body.votes]
     return {vote.member for vote in found if vote is not None}
 
 
@@ -146,7 +146,9 @@ async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
         await north.stop()
         again = north.reborn()
         assert again.core.holdings.discounted(world.genesis.id) == {liar}
-        again.core.admit([twin, *(v.record for v in north.core.requester.pursuits()[0].votes.values())])
+        again.core.admit(
+            [twin, *(v.record for v in north.core.requester.tracked_intents()[0].votes.values())]
+        )
         again.core.drain()
         assert len(proofs(again)) == 1, "what is proved is not proved again"
 
@@ -218,12 +220,12 @@ def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
     core = still(world, NORTH)
     core.admit([north.intent("plain/a")])
     core.file(north.intent("plain/a"), ())
-    (pursuit,) = core.requester.pursuits()
-    assert pursuit.ask is not None
+    (tracked,) = core.requester.tracked_intents()
+    assert tracked.ask is not None
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
-    core.receive_answer(SOUTH, pursuit.ask.id, encode_frame(VoteFrame(vote=revocation.encoded())))
+    core.receive_answer(SOUTH, tracked.ask.id, encode_frame(VoteFrame(vote=revocation.encoded())))
     assert core.holdings.peek(revocation.id) is None
-    assert pursuit.declined == {SOUTH: "answer_unreadable"}
+    assert tracked.declined == {SOUTH: "answer_unreadable"}
     assert [record.id for record in core.admit([revocation]).admitted] == [revocation.id]
 
 
@@ -276,14 +278,14 @@ def test_offers_fit_into_frames() -> None:
 def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
     """A clock that was set back over a restart: an ask of a round that was voted on is delivered twice."""
     world = World(FOUR)
-    pursuit = world.decide(world[NORTH].intent("plain/a"))
+    tracked = world.decide(world[NORTH].intent("plain/a"))
     store = MemoryStore(bytes(16))
-    attached = tuple(record.encoded() for record in pursuit.attached)
+    attached = tuple(record.encoded() for record in tracked.attached)
     first = still(world, SOUTH, store)
-    frame = encode_frame(AskFrame(ask=pursuit.ask.record.encoded(), records=attached))
+    frame = encode_frame(AskFrame(ask=tracked.ask.record.encoded(), records=attached))
     assert isinstance(decode_answer(bytes(answer_peer(first, frame))), VoteFrame)
-    body = msgspec.structs.replace(pursuit.ask.body, salt=NO_SALT, relied=pursuit.ask.body.relied[:-1])
-    other = world[NORTH].node.write("ask", body, START, subject=(pursuit.intent.id,))
+    body = msgspec.structs.replace(tracked.ask.body, salt=NO_SALT, relied=tracked.ask.body.relied[:-1])
+    other = world[NORTH].node.write("ask", body, START, subject=(tracked.intent.id,))
     second = still(world, SOUTH, store)
     again = encode_frame(AskFrame(ask=other.encoded(), records=attached))
     for _ in range(3):
@@ -302,14 +304,14 @@ def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
         ItemClass(asset=f"{INSTITUTE}/plain/{name}", items=(Item(generation=1),), inputs=inputs)
         for name, inputs in (("x", (own.id,)), ("y", ()))
     )
-    pursuit = world.decide(institute.intent(groups=classes))
-    assert pursuit.standing == "permitted"
-    assert [claim.index for claim in pursuit.permit.body.claims] == [1]
-    assert not is_spoken_against(institute.holdings, pursuit.intent, pursuit.permit)
+    tracked = world.decide(institute.intent(groups=classes))
+    assert tracked.standing == "permitted"
+    assert [claim.index for claim in tracked.permit.body.claims] == [1]
+    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(own.id, "failed", claim="once_more"))
-    assert not is_spoken_against(institute.holdings, pursuit.intent, pursuit.permit)
-    world.tell(institute.observe(pursuit.intent.id, "disputed"))
-    assert is_spoken_against(institute.holdings, pursuit.intent, pursuit.permit)
+    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
+    world.tell(institute.observe(tracked.intent.id, "disputed"))
+    assert is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
 
 
 def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> None:
@@ -320,16 +322,16 @@ def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> N
     own = institute.actuate(permit)
     praise = north.observe(own.id, "passed")
     world.tell(praise)
-    pursuit = world.decide(institute.intent("plain/x", inputs=(own.id,), run="x"))
-    assert praise.id in pursuit.ask.body.relied
+    tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), run="x"))
+    assert praise.id in tracked.ask.body.relied
     made_under = institute.holdings.get(permit.id)
     assert made_under is not None
     vote = institute.holdings.get(made_under.body.votes[0])
     assert vote is not None
     world.tell(north.observe(praise.id, "withdrawn"), world[vote.member].observe(vote.id, "failed"))
-    assert not is_spoken_against(institute.holdings, pursuit.intent, pursuit.permit)
+    assert not is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(own.id, "failed"))
-    assert is_spoken_against(institute.holdings, pursuit.intent, pursuit.permit)
+    assert is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
 
 
 async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> None:
@@ -349,10 +351,10 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
 
 
 def spoken_against(node: RunningNode, answer: StepAnswer) -> bool:
-    pursuit = node.core.requester.pursuit(bytes.fromhex(answer.intent))
-    assert pursuit is not None
-    assert pursuit.permit is not None
-    return is_spoken_against(node.core.holdings, pursuit.intent, pursuit.permit)
+    tracked = node.core.requester.tracked(bytes.fromhex(answer.intent))
+    assert tracked is not None
+    assert tracked.permit is not None
+    return is_spoken_against(node.core.holdings, tracked.intent, tracked.permit)
 
 
 async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> None:

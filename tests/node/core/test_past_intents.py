@@ -28,8 +28,8 @@ async def submit(
 
 
 def standing(node: RunningNode, intent: bytes) -> str:
-    pursuit = node.core.requester.pursuit(intent)
-    return pursuit.standing if pursuit is not None else ""
+    tracked = node.core.requester.tracked(intent)
+    return tracked.standing if tracked is not None else ""
 
 
 async def again(node: RunningNode, nodes: dict[str, RunningNode], nursery: trio.Nursery) -> RunningNode:
@@ -52,11 +52,11 @@ async def test_what_is_made_together_waits_together_after_a_restart(
         intent = await submit(nodes[NORTH], world, "plain/a", "pooled", together=True)
         await until(lambda: standing(nodes[NORTH], intent) == "deferred")
         north = await again(nodes[NORTH], nodes, nursery)
-        pursuit = north.core.requester.pursuit(intent)
-        assert pursuit is not None
-        before = pursuit.asks
-        await until(lambda: pursuit.asks > before and pursuit.standing != "asking")
-        assert pursuit.standing == "deferred"
+        tracked = north.core.requester.tracked(intent)
+        assert tracked is not None
+        before = tracked.asks
+        await until(lambda: tracked.asks > before and tracked.standing != "asking")
+        assert tracked.standing == "deferred"
         nursery.cancel_scope.cancel()
 
 
@@ -75,13 +75,13 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock: tri
         (row,) = waiting(nodes[NORTH].core)
         assert row["goes_on_by_itself"]
         assert {name for name, vote in row["votes"].items() if vote == "silent"} == {SOUTH, BOARD}
-        pursuit = nodes[NORTH].core.requester.pursuit(intent)
-        assert pursuit is not None
-        await until(lambda: pursuit.asks == 3 and pursuit.standing == "held")
-        asks = pursuit.asks
+        tracked = nodes[NORTH].core.requester.tracked(intent)
+        assert tracked is not None
+        await until(lambda: tracked.asks == 3 and tracked.standing == "held")
+        asks = tracked.asks
         north = await again(nodes[NORTH], nodes, nursery)
         await until(lambda: standing(north, intent) == "held")
-        await until(lambda: north.core.requester.pursuit(intent).asks == asks + 1)
+        await until(lambda: north.core.requester.tracked(intent).asks == asks + 1)
         assert [each["intent"] for each in waiting(north.core)] == [intent.hex()]
         back = await again(nodes[SOUTH], nodes, nursery)
         await until(lambda: back.core.voter.votes(back.core.clock.now()))
@@ -101,16 +101,16 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(
         north = nodes[NORTH]
         intent = await submit(north, world)
         await until(lambda: standing(north, intent) == "held")
-        pursuit = north.core.requester.pursuit(intent)
-        assert pursuit is not None
-        await until(lambda: pursuit.asks == 3 and pursuit.standing == "held")
+        tracked = north.core.requester.tracked(intent)
+        assert tracked is not None
+        await until(lambda: tracked.asks == 3 and tracked.standing == "held")
         noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
         author, at = world[INSTITUTE].node, north.core.clock.now()
         north.core.store.put(
             [author.write("observation", each, at, subject=(intent,), outcome="observed") for each in noise]
         )
         north = await again(north, nodes, nursery)
-        taken = north.core.requester.pursuit(intent)
+        taken = north.core.requester.tracked(intent)
         assert taken is not None
         assert taken.asks >= 3
         for name in (SOUTH, BOARD):
@@ -171,15 +171,15 @@ async def test_what_others_say_of_an_intent_says_not_where_it_stood(
         intent = await submit(nodes[NORTH], world)
         await until(lambda: standing(nodes[NORTH], intent) == ("held" if down else "permitted"))
         north = nodes[NORTH]
-        pursuit = north.core.requester.pursuit(intent)
-        assert pursuit is not None
-        assert pursuit.ask is not None
+        tracked = north.core.requester.tracked(intent)
+        assert tracked is not None
+        assert tracked.ask is not None
         liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
         ask = Ask(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
         said = liar.write("ask", ask, far, subject=(intent,))
         records = [said]
-        if pursuit.permit is not None:
-            body: Permit = pursuit.permit.body
+        if tracked.permit is not None:
+            body: Permit = tracked.permit.body
             forged = Permit(
                 salt=NO_SALT,
                 intent=intent,
@@ -194,11 +194,11 @@ async def test_what_others_say_of_an_intent_says_not_where_it_stood(
             records.append(liar.write("permit", forged, far, subject=(intent,)))
         await north.service.call(lambda: north.core.admit(records))
         north = await again(north, nodes, nursery)
-        if pursuit.permit is not None:
-            taken = north.core.requester.pursuit(intent)
+        if tracked.permit is not None:
+            taken = north.core.requester.tracked(intent)
             assert taken is not None
             assert taken.permit is not None
-            assert taken.permit.id == pursuit.permit.id
+            assert taken.permit.id == tracked.permit.id
         for name in down:
             await again(nodes[name], nodes, nursery)
         await until(lambda: standing(north, intent) == "permitted")

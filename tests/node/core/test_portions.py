@@ -179,7 +179,7 @@ def test_an_ask_with_records_that_are_known_is_answered_at_once() -> None:
     world = World()
     core = Counted(world)
     intent = world[NORTH].intent("plain/a")
-    pursuit = world.decide(intent)
-    frame = AskFrame(ask=pursuit.ask.record.encoded(), records=encoded(pursuit.attached))
+    tracked = world.decide(intent)
+    frame = AskFrame(ask=tracked.ask.record.encoded(), records=encoded(tracked.attached))
     assert isinstance(answer_peer(core, encode_frame(frame), HONEST), bytes)
     assert core.calls == []

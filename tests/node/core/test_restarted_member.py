@@ -25,8 +25,8 @@ async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
 
 
 def standing(node: RunningNode, intent: bytes) -> str:
-    pursuit = node.core.requester.pursuit(intent)
-    return pursuit.standing if pursuit is not None else ""
+    tracked = node.core.requester.tracked(intent)
+    return tracked.standing if tracked is not None else ""
 
 
 async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: trio.testing.MockClock) -> None:
@@ -67,11 +67,11 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
         await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(300):
             await trio.sleep_forever()
-        pursuit = north.core.requester.pursuit(intent)
-        assert pursuit is not None
+        tracked = north.core.requester.tracked(intent)
+        assert tracked is not None
         # 10, 20, 40, 80 and 160 seconds, after the early ones.
-        assert pursuit.asks <= HURRIES_MAX + 7
-        assert pursuit.hurries == HURRIES_MAX
+        assert tracked.asks <= HURRIES_MAX + 7
+        assert tracked.hurries == HURRIES_MAX
 
 
 @pytest.mark.parametrize("kept", [True, False])
@@ -150,7 +150,7 @@ async def test_who_reaches_the_requester_alone_votes_on_nothing(
             await trio.sleep_forever()
         assert standing(north, intent) == "held"
         assert not again.core.voter.votes(again.core.clock.now())
-        assert north.core.requester.pursuit(intent).declined[SOUTH] == "starting"
+        assert north.core.requester.tracked(intent).declined[SOUTH] == "starting"
         again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
         await until(lambda: standing(north, intent) == "permitted", within_s=1_200)
         assert again.core.voter.votes(again.core.clock.now())

@@ -55,7 +55,7 @@ async def test_ungoverned_steps_leave_no_trace(autojump: object) -> None:
     async with four() as (world, nodes):
         answer = await submit(nodes[NORTH], world, step("scratch"))
         assert answer == StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
-        assert nodes[NORTH].core.requester.pursuits() == ()
+        assert nodes[NORTH].core.requester.tracked_intents() == ()
 
 
 async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump: object) -> None:

@@ -55,9 +55,9 @@ async def test_a_record_that_breaks_its_reader_ends_no_node(
         changed = nodes[NORTH].service.changed(intent.id)
         await nodes[NORTH].service.call(lambda: nodes[NORTH].core.file(intent, ()))
         await changed.wait()
-        pursuit = nodes[NORTH].core.requester.pursuit(intent.id)
-        assert pursuit is not None
-        assert pursuit.standing == "permitted"
+        tracked = nodes[NORTH].core.requester.tracked(intent.id)
+        assert tracked is not None
+        assert tracked.standing == "permitted"
 
 
 def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:

@@ -90,7 +90,7 @@ async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_tha
         unchecked = await asked(institute, world, "plain/b", A)
         assert (unchecked.outcome, [c.code for c in unchecked.causes]) == ("defer", ["check_missing"])
         await check(north, a, passed=True)
-        waiting = institute.core.requester.pursuit(bytes.fromhex(unchecked.intent))
+        waiting = institute.core.requester.tracked(bytes.fromhex(unchecked.intent))
         assert waiting is not None
         # It goes on by itself, under the same intent.
         await until(lambda: waiting.standing == "permitted")

@@ -20,7 +20,7 @@ from comity.node.client.problems import Refused
 from comity.node.intents.deciding.decisions import submit
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import is_observed
-from comity.node.intents.runs.audit_mode import DAYS_KEPT, Observer, note_alive
+from comity.node.intents.runs.audit_mode import DAYS_KEPT, AuditModeCounter, note_alive
 from comity.node.intents.runs.holding_runs import remember
 from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
 from comity.node.views.audit_mode_report import report
@@ -55,7 +55,7 @@ class Observing:
         node = RunningNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
         node.core.admit(world.common)
         node.core.drain()
-        self.core, self.observer = node.core, Observer()
+        self.core, self.observer = node.core, AuditModeCounter()
         self.defaults = Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         self.observe(Observed((EVERYTHING,)))
 
@@ -252,7 +252,7 @@ async def test_runs_are_counted_and_neither_retries_nor_partitions(
 async def test_a_retry_after_a_restart_of_the_node_is_the_same_run() -> None:
     seen = Observing()
     for run in ("run-1", "run-1", "run-2"):
-        seen.observer = Observer()
+        seen.observer = AuditModeCounter()
         seen.note(form("plain/a", run=run))
     assert seen.said("runs", "partitions") == [(2, 2)]
 

@@ -31,9 +31,9 @@ async def withdrawn(node: RunningNode) -> list[str]:
 
 
 def standing(node: RunningNode, intent: str) -> str:
-    pursuit = node.core.requester.pursuit(bytes.fromhex(intent))
-    assert pursuit is not None
-    return pursuit.standing
+    tracked = node.core.requester.tracked(bytes.fromhex(intent))
+    assert tracked is not None
+    return tracked.standing
 
 
 async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(

@@ -29,7 +29,7 @@ from comity.node.client.forms import ContextForm
 from comity.node.client.launch_forms import continuation_of
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.writing.identifiers import sha256
@@ -238,7 +238,7 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 # What people sign
 
 
-async def with_person(north: RunningHouse, wish: Wish) -> Author:
+async def with_person(north: RunningHouse, wish: CredentialOptions) -> Author:
     path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = issued(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
@@ -248,7 +248,7 @@ async def with_person(north: RunningHouse, wish: Wish) -> Author:
 
 async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
     async with two(place) as (north, _):
-        wish = Wish("operator/ana", "person", ("data-steward",), assets=("**",))
+        wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
         holder = await with_person(north, wish)
 
         def signed(for_run: str, assets: str) -> str:
@@ -274,7 +274,7 @@ async def test_a_ticket_used_for_a_second_run(place: Path) -> None:
 async def test_a_ticket_for_one_run_used_for_a_second(place: Path) -> None:
     """One that names no run is for the first that comes with it, whatever its id."""
     async with two(place) as (north, _):
-        wish = Wish("operator/ana", "person", ("data-steward",), assets=("**",))
+        wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
         holder = await with_person(north, wish)
         ticket = launch_ticket(holder, TicketWords(run="", job="study", assets=("plain/**",)))
         text = base64.b64encode(ticket.encoded()).decode()
@@ -373,7 +373,7 @@ async def test_only_the_run_that_takes_the_place_of_another_goes_on_for_it(place
 async def test_an_approval_of_another_intent(place: Path) -> None:
     async with two(place) as (north, south):
         await released(north)
-        wish = Wish(
+        wish = CredentialOptions(
             "operator/dpo",
             "person",
             ("data-protection-officer",),

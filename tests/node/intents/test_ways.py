@@ -36,7 +36,7 @@ from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.drafting.execution_modes import _choice, ways_that_serve
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.intents.work import actuations, starts, verifications
-from comity.node.signing.asking import StepWords, step_form
+from comity.node.signing.asking import StepOptions, step_form
 from comity.node.views import node_state as views
 from comity.node.views.invalidated_versions import own_wrong
 from comity.protocol.bodies.governance import Purpose
@@ -97,8 +97,8 @@ async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        pursuit = node.core.requester.pursuit(intent)
-        return pursuit is not None and pursuit.standing != "asking"
+        tracked = node.core.requester.tracked(intent)
+        return tracked is not None and tracked.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
     return await node.service.call(lambda: decisions.answer(node.core, intent))
@@ -282,8 +282,8 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump: object
         await south.service.call(lambda: south.core.admit(certificate_records(north.core.holdings, apart)))
         assert south.core.holdings.get(apart) is not None
         assert head(south, f"{NORTH}/plain/a") is None
-        pursuit = world.decide(world[INSTITUTE].intent("plain/x", inputs=(apart,)))
-        assert pursuit.standing != "permitted"
+        tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(apart,)))
+        assert tracked.standing != "permitted"
 
 
 async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: object) -> None:
@@ -334,7 +334,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> 
         reborn.core.resume()
         later = decisions.answer(reborn.core, bytes.fromhex(first.intent))
         assert (later.way, later.ways) == ("isolated", first.ways)
-        past = reborn.core.requester.pursuit(bytes.fromhex(first.intent))
+        past = reborn.core.requester.tracked(bytes.fromhex(first.intent))
         assert past is not None
         assert ticket.id in {record.id for record in past.offered}
 
@@ -395,7 +395,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
     core = still(world, NORTH)
 
     def explained(**words: Any) -> Any:
-        step = step_form(None, StepWords(("plain/a",), **words))
+        step = step_form(None, StepOptions(("plain/a",), **words))
         return explain_step(core, step, defaults(world, NORTH), frozenset(FOUR))
 
     said = explained()

@@ -19,7 +19,7 @@ import warehouse_clinic
 from agents import agent, serving
 from comity.node.clock import SystemClock
 from comity.node.fates import FILES, TABLES, fate_of
-from comity.node.home.home import Home, Inside
+from comity.node.home.home import Home, SubPath
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.node.stopped import stopped_node
 from comity.node.store.queries import Store
@@ -154,7 +154,7 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
         "logs",
         "proposals",
     )
-    named = [name for name, value in vars(Home).items() if isinstance(value, Inside) and name not in folders]
+    named = [name for name, value in vars(Home).items() if isinstance(value, SubPath) and name not in folders]
     names = {
         getattr(home, name).as_posix() for name in named for home in (Home(Path()), Home(Path(), "0" * 32))
     }

@@ -16,7 +16,12 @@ from comity.node.coalition.founding import certify, epoch_of
 from comity.node.coalition.next_epoch_drafts import ballot_key_of, draft_successor
 from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
-from comity.node.maintenance.home_coalition import Learned, bring_up_to_date, continued, keep_coalition
+from comity.node.maintenance.home_coalition import (
+    GovernanceRecords,
+    bring_up_to_date,
+    continued,
+    keep_coalition,
+)
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import DEADLINE_S, card_of, found, hand_of, inhabited, make_member, sign
@@ -37,8 +42,8 @@ def grown(homes: dict[str, Home], newcomer: Home) -> CoalitionFile:
     return file
 
 
-def learned_from(file: CoalitionFile) -> Learned:
-    return Learned(
+def learned_from(file: CoalitionFile) -> GovernanceRecords:
+    return GovernanceRecords(
         file.epochs,
         (*file.of_kind("taxonomy"), *file.of_kind("policy")),
         file.of_kind("node_certificate"),

@@ -15,7 +15,7 @@ from comity.node.client.problems import Refused
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import case_of, draft
 from comity.node.messages.validation_errors import misfit
-from comity.node.signing.credentials import Wish, _body
+from comity.node.signing.credentials import CredentialOptions, _body
 from comity.protocol.bodies.execution import Content
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.writing.encoding import decode, encode
@@ -87,6 +87,6 @@ def test_an_intent_is_refused_in_these_words() -> None:
 
 
 def test_a_credential_is_refused_in_these_words() -> None:
-    wish = Wish("person/a", "person", ("data-steward", "No class"))
+    wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
     with pytest.raises(ConfigError, match="a credential: entry 1 of classes: it has characters that are not"):
         _body(NORTH, wish, ["**"], key("a").public, None)

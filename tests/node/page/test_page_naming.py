@@ -23,7 +23,7 @@ from comity.node.client import (
 )
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
@@ -81,7 +81,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place: Path, a
 
             # A ticket that does not cover the run would end it, so it is not kept.
             create_key(place / "other.pem")
-            wish = Wish("operator/other", "person", ("data-steward",), assets=("other",))
+            wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
             wish = dataclasses.replace(wish, public=companion(place / "other.pem"))
             credential, _ = issued(hand_of(north.home), wish)
             await submit_record(north, credential)

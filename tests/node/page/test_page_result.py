@@ -24,7 +24,7 @@ from comity.node.agents.result_rows import FRESH_S
 from comity.node.client import NodeError, ReleaseForm
 from comity.node.client.look_forms import LOOKED
 from comity.node.home.keystore import create_key
-from comity.node.signing.credentials import Wish, issued
+from comity.node.signing.credentials import CredentialOptions, issued
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
 from comity.protocol.writing.envelope import SignedRecord
@@ -88,7 +88,7 @@ class Clinic:
 
     async def holder(self, name: str, house: RunningHouse, **changes: Any) -> Author:
         create_key(key := self.place / f"{name}.pem")
-        wish = Wish(
+        wish = CredentialOptions(
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
         )
         record, _ = issued(hand_of(house.home), replace(wish, **changes))

@@ -64,8 +64,8 @@ async def decided(node: RunningNode, world: World, output: str, *inputs: str, **
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
-        pursuit = node.core.requester.pursuit(intent)
-        return pursuit is not None and pursuit.standing != "asking"
+        tracked = node.core.requester.tracked(intent)
+        return tracked is not None and tracked.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
     return await node.service.call(partial(decisions.answer, node.core, intent))

@@ -20,7 +20,7 @@ from comity.node.client.runner_forms import Opened
 from comity.node.client.value_forms import PermitValues
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
-from comity.steps.agent_queries.sources import Wanted, sources_at, table_in
+from comity.steps.agent_queries.sources import WantedPartition, sources_at, table_in
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import read_file
@@ -256,7 +256,7 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
         )
         recorded = content_digest(database.table("its_alias")).digest
     asset = Opened("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
-    wanted = Wanted(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
+    wanted = WantedPartition(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
     extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
     assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
     with pytest.raises(duckdb.Error, match="the column 'bits' cannot be queried: its type is BIT"):

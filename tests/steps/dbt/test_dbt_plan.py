@@ -10,13 +10,13 @@ import pytest
 
 from comity.node.client import TermForm
 from comity.steps.dbt.__main__ import main
-from comity.steps.dbt.plan import Built, Plan, Results, read_plan, write_plan
+from comity.steps.dbt.plan import BuiltModel, Plan, Results, read_plan, write_plan
 from permits import permit_of
 
 PLAN = Plan(
     {"model.a.b": permit_of("x/b", ["id"], [TermForm("min_count", {"least": 3})])}, ["model.a.c"], "results"
 )
-BUILT = Built("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
+BUILT = BuiltModel("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
 
 
 def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:

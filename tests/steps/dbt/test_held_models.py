@@ -14,7 +14,7 @@ from dbt_common.exceptions import DbtRuntimeError
 
 from comity.steps.dbt.held_models import HeldModels
 from comity.steps.dbt.internals import Model
-from comity.steps.dbt.plan import Built, Plan, Results
+from comity.steps.dbt.plan import BuiltModel, Plan, Results
 from permits import permit_of
 
 
@@ -119,7 +119,7 @@ class Warehouse:
         held.before(self.model)
         self.narrowed = node.compiled_code
 
-    def built(self) -> Built:
+    def built(self) -> BuiltModel:
         self.held.after(self.model)
         return Results(self.folder / "results").so_far()["model.a.b"]
 

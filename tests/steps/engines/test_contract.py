@@ -16,7 +16,7 @@ from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.publishing import publish, require_publishable
-from comity.steps.engines.step_written_tables import Before, look_after
+from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from warehouses import warehouse_of
@@ -188,7 +188,7 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
         warehouse.run(f"create table {{s}}.t{number} as {sql}")
         with opened(warehouse.table(f"t{number}"), "asset") as target:
             with pytest.raises(UnwritableError, match=r"(?i)column 'id' holds fields") as raised:
-                look_after(target, NO_EMAIL, {"": {}}, "", Before())
+                look_after(target, NO_EMAIL, {"": {}}, "", TableBefore())
             assert raised.value.cause.code == "column_not_restrictable"
 
 

@@ -19,7 +19,7 @@ import comity
 from comity.node.client import TermForm
 from comity.steps.engines.connections import opened
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.step_written_tables import Before, look_after
+from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
 from publishing import KEY, only, pseudonyms, refusal, written
@@ -443,7 +443,7 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
         with opened(role.table("p1"), "out") as target:
-            look_after(target, only("id"), {"": {}}, "", Before())
+            look_after(target, only("id"), {"": {}}, "", TableBefore())
         assert (has_samples(warehouse), caplog.text.count("Let the owner run ANALYZE")) == (stays, 1)
 
 
@@ -452,7 +452,7 @@ def test_hidden_rows_pass_no_threshold(warehouse, address):
     permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
     with opened(reader.table("t"), "out") as target, pytest.raises(UnwritableError, match="may hide rows"):
-        look_after(target, permit, {"": {}}, "", Before())
+        look_after(target, permit, {"": {}}, "", TableBefore())
 
 
 @pytest.mark.parametrize("via_root", [False, True])

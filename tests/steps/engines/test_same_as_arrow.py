@@ -20,7 +20,7 @@ from comity.protocol.deciding.replaced_values import Earlier, Replaced
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.restricting import narrowed
-from comity.steps.engines.step_written_tables import Before, look_after
+from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
@@ -243,9 +243,9 @@ def test_a_look_at_a_written_table_counts_persons(warehouse):
     warehouse.run(f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(SPELLED, 'text'))}")
     with opened(warehouse.table("t"), "asset") as target:
         with pytest.raises(UnwritableError, match=r"(?i)by min_group_rows of 'ward': 19"):
-            look_after(target, permit_for("ward patient"), {"": {}}, "", Before())
+            look_after(target, permit_for("ward patient"), {"": {}}, "", TableBefore())
         with pytest.raises(UnwritableError, match="no look at a table confirms"):
-            look_after(target, permit_for("ward"), {"": {}}, "", Before())
+            look_after(target, permit_for("ward"), {"": {}}, "", TableBefore())
 
 
 def test_the_query_of_a_view_needs_no_temporary_table(warehouse):

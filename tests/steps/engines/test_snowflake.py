@@ -10,7 +10,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.adapters.other import Other
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.step_written_tables import Before, look_after
+from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from warehouse_clinic import PATIENTS, materialize, running_clinic
@@ -125,7 +125,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 
         monkeypatch.setattr(target.engine, "numbers", after_another_writer)
         with pytest.raises(UnwritableError, match="has changed while Comity checked it"):
-            look_after(target, permit, {"": {}}, "", Before())
+            look_after(target, permit, {"": {}}, "", TableBefore())
 
 
 @pytest.mark.parametrize(

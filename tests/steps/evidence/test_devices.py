@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import made_evidence
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX
 from comity.protocol.errors import ConfigError
@@ -92,14 +92,14 @@ def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
     quoted = kernel.quote("snp", report, auxblob=table)
     assert kernel.asked == [NONCE + bytes(32)]
     assert quoted.certificates == tuple(files)
-    assert verify("snp", quoted, Given(T)).tier == 3
+    assert verify("snp", quoted, VerifierContext(T)).tier == 3
     assert kernel.quote("snp", report).certificates == ()
 
 
 def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
     quoted = kernel.quote("tdx", (vectors / "tdx/dcap_quote.dat").read_bytes())
     collateral = (vectors / "tdx/dcap_quote_collateral.json").read_bytes()
-    assert (quoted.event_log, verify("tdx", quoted, Given(T, None, (collateral,))).tier) == (b"", 3)
+    assert (quoted.event_log, verify("tdx", quoted, VerifierContext(T, None, (collateral,))).tier) == (b"", 3)
 
 
 @pytest.mark.parametrize("padding", [b"\xff", b"\0"])

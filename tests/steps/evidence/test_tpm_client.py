@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.node.core.tpm_wrapping import wrapped
 from comity.protocol.errors import ConfigError
@@ -40,7 +40,7 @@ def loaded(path):
 
 
 def tier(quoted, nonce=NONCE):
-    return verify("tpm2", quoted, Given(0, nonce)).tier
+    return verify("tpm2", quoted, VerifierContext(0, nonce)).tier
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def test_what_is_left_in_another_group_is_waited_for(tmp_path: Path) -> None:
     stays = f"(read line < {end}) > /dev/null 2>&1 &"
     done = _output(sys.executable, "-c", ALONE, f"'{sys.executable}' -c '{apart}' sh -c '{stays}'")
     end.write_text("now\n")
-    assert done.splitlines()[-1] == str(process_command.Ended(0, left=True))
+    assert done.splitlines()[-1] == str(process_command.CommandExit(0, left=True))
 
 
 def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench) -> None:
@@ -110,7 +110,7 @@ def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
     ended = process_command.run_command(("sh", "-c", f"({stays}) &"), {}, said.append)
     if left:
         end.write_text("now\n")
-    assert (ended, len(said), written.exists()) == (process_command.Ended(0, left), int(left), not left)
+    assert (ended, len(said), written.exists()) == (process_command.CommandExit(0, left), int(left), not left)
 
 
 ALONE = """
@@ -130,7 +130,7 @@ def test_children_that_were_there_before_are_none_of_the_commands(tmp_path: Path
         exec "$@" """
     done = _output("sh", "-c", script, "sh", sys.executable, "-c", ALONE, "true")
     end.write_text("now\n")
-    assert done == f"{process_command.Ended(0)}\n"
+    assert done == f"{process_command.CommandExit(0)}\n"
 
 
 def test_a_command_sees_the_end_of_a_process_that_it_has_let_go(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_a_command_sees_the_end_of_a_process_that_it_has_let_go(tmp_path: Path) 
     lets_go = f"(sh -c 'echo $$ > {name}' &); while [ ! -s '{name}' ]; do :; done"
     waits = f"while kill -0 $(cat '{name}') 2>/dev/null; do :; done"
     done = _output(sys.executable, "-c", ALONE, f"{lets_go}; {waits}")
-    assert done == f"{process_command.Ended(0)}\n"
+    assert done == f"{process_command.CommandExit(0)}\n"
 
 
 def test_a_signal_that_is_ignored_stays_so() -> None:
@@ -147,7 +147,7 @@ def test_a_signal_that_is_ignored_stays_so() -> None:
     ignores = """trap '' HUP
         exec "$@" """
     done = _output("sh", "-c", ignores, "sh", sys.executable, "-c", ALONE, both)
-    assert done == f"{process_command.Ended(40)}\n"
+    assert done == f"{process_command.CommandExit(40)}\n"
 
 
 def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
@@ -166,7 +166,7 @@ def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.M
 
     monkeypatch.setattr(os, "kill", refused)
     done = process_command.run_command(("sh", "-c", "kill -USR1 $PPID; exit 3"), {}, print)
-    assert done == process_command.Ended(3)
+    assert done == process_command.CommandExit(3)
 
 
 def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() -> None:
@@ -175,7 +175,7 @@ def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() 
         "os.execv(sys.argv[1], sys.argv[1:])"
     )
     done = _output(sys.executable, "-c", ignores, sys.executable, "-c", ALONE, "exit 3")
-    assert done == f"{process_command.Ended(3)}\n"
+    assert done == f"{process_command.CommandExit(3)}\n"
 
 
 def _output(*command: str) -> str:

@@ -12,7 +12,7 @@ import pytest
 from pyiceberg.table import StaticTable
 
 import comity
-from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.options import CommonOptions
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.writing import LakeOutput
@@ -336,7 +336,7 @@ def test_a_person_is_asked_and_the_classes_of_a_definition_count(node, table_in,
         save=partial(stored.write, mode="overwrite"),
         classes={"ward": "identifier"},
     )
-    monkeypatch.setattr(Here, "can_ask", True)
+    monkeypatch.setattr(CommonOptions, "can_ask", True)
     assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.files())) == (True, 3)
     assert [finding["columns"] for finding in prune(node, stored, 1)["findings"]] == [["ward"]]
 

@@ -24,13 +24,13 @@ from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.column_names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted
-from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import within_permit
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.storage.port import MeasuredVersion, Slot, WrittenFile
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.kept_types import typed
@@ -185,8 +185,10 @@ def dbt_checks(table: pa.Table, permitted: PermittedOutput, _: Path) -> list[str
 
 
 def older_rows(table: pa.Table, permitted: PermittedOutput, _: Path) -> Any:
-    held = Held(StepAnswer("", "restrict"), permitted, (), None)
-    return within_permit(Measured("", 0, ""), seen_in(table), held, Given(had_data=True)).columns
+    held = OutputUnderPermit(StepAnswer("", "restrict"), permitted, (), None)
+    return within_permit(
+        MeasuredVersion("", 0, ""), seen_in(table), held, ValueSummary(had_data=True)
+    ).columns
 
 
 APPLYING: dict[str, Caller] = {

@@ -11,11 +11,11 @@ import pytest
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, ColumnType, Terms
-from comity.steps.pooling.fitting import Fitted, fit, read_offered
+from comity.steps.pooling.fitting import FittedColumns, fit, read_offered
 from comity.steps.tables.pandas_types import pa
 
 
-def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> Fitted:
+def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> FittedColumns:
     terms = Terms(
         least_group=5,
         questions_per_day=500,

@@ -17,13 +17,13 @@ import pytest
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.port import Slot
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import Wanted, kind_of, marked
+from comity.steps.tables.data_frames import WantedTableType, kind_of, marked
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.kept_types import typed
 
 BERLIN = ZoneInfo("Europe/Berlin")
 SLOT = Slot(("released",))
-AS_RETURNED = Wanted(kind=None, by_partition=False, columns=None)
+AS_RETURNED = WantedTableType(kind=None, by_partition=False, columns=None)
 
 
 def chosen(rng: random.Random, rows: int, *values: Any) -> list[Any]:

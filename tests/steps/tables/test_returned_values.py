@@ -25,7 +25,7 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from comity.node.client.forms import PermittedOutput, TermForm
 from comity.steps.permits import restriction
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import ARROW, Wanted
+from comity.steps.tables.data_frames import ARROW, WantedTableType
 from comity.steps.tables.formats import Format, UnwritableError
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, restricted
@@ -310,7 +310,7 @@ def test_a_value_far_below_does_not_round_the_identifiers_above(last: object, ki
 def test_partitions_are_joined_only_if_each_value_arrives(
     one: list[object], other: list[object], *, is_joined: bool
 ) -> None:
-    wanted = Wanted(ARROW, by_partition=False, columns=None)
+    wanted = WantedTableType(ARROW, by_partition=False, columns=None)
     tables = [pa.table({"x": one}), pa.table({"x": other})]
     if is_joined:
         joined: Any = wanted.joined(tables)
