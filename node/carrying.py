@@ -17,8 +17,8 @@ import trio
 
 from comity.attestation.machines.carrying import Carrier, CrossingCheck, PendingVoucher
 from comity.attestation.machines.held_vouchers import standing_vouchers
-from comity.attestation.machines.pending_intent import UNDECIDED
-from comity.attestation.machines.requester_events import AskAgain
+from comity.attestation.machines.requester import AskAgain
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import own_heads

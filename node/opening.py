@@ -28,7 +28,7 @@ from comity.node.core.own_log import OwnLog, controls
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_seed, salt_key_of
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.node.home.restores import follow_restores, read_restores, renewing
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.intents.work import keys, vouchers

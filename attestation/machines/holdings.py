@@ -24,8 +24,8 @@ from comity.attestation.machines.accusations import AccusationIndex
 from comity.attestation.machines.acknowledgements import AcknowledgementIndex
 from comity.attestation.machines.ballots import Ballots
 from comity.attestation.machines.launches import Launches
-from comity.attestation.machines.pending_intent import News
 from comity.attestation.machines.recent_records import RecentRecords
+from comity.attestation.machines.tracked_intent import News
 from comity.attestation.policy.rules import compile_rules, rule_beyond
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import RULES, Slot, round_of, slot_of

@@ -33,8 +33,8 @@ from comity.attestation.machines.voter import adverse_to
 from comity.protocol.bodies.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation, Parameter
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.deciding.value_obligations import LISTS, VALUE_OBLIGATIONS
-from comity.protocol.deciding.ways import APART
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only

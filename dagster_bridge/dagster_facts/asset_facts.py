@@ -20,7 +20,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
     schema_columns,
 )
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, partition_loading_context
-from comity.dagster_bridge.dagster_facts.stores import Stores
+from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import InputForm, OutputForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
@@ -29,7 +29,7 @@ from comity.steps.storage.declared_columns import DeclaredColumns
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
-    from comity.steps.tables.columns import Window
+    from comity.steps.tables.column_checks import Window
 
 ASSET_KEY: Final = "comity/asset"
 """You set it as metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""

@@ -26,7 +26,7 @@ from comity.dagster_bridge.dagster_facts.instance import (
     outputs_of_plan,
 )
 from comity.dagster_bridge.dagster_facts.internals import partition_loading_context
-from comity.dagster_bridge.dagster_facts.stores import Stores
+from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputForm, LaunchedStep, OutputForm
 from comity.protocol.errors import ConfigError
 

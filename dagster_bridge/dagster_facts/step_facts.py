@@ -22,7 +22,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import (
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
-from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
+from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
 from comity.node.client import StepForm
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.writing.identifiers import sha256

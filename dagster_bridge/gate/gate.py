@@ -38,9 +38,9 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.pooling_ops import pools
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
+from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
 from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
-from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
 from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
 from comity.dagster_bridge.gate.failures import (

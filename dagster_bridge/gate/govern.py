@@ -25,8 +25,8 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
+from comity.dagster_bridge.dagster_facts.reversibility import stores_of, warn_of_misspelled
 from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
-from comity.dagster_bridge.dagster_facts.stores import stores_of, warn_of_misspelled
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes

@@ -75,7 +75,7 @@ def subjects_of(
     if not column:
         return value, {}
     from comity.steps.tables.arrow import arrow_table, gives_table, is_query, is_reader
-    from comity.steps.tables.columns import split
+    from comity.steps.tables.column_checks import split
     from comity.steps.tables.data_frames import READER, in_kind, kind_of
     from comity.steps.tables.duckdb_types import is_relation
     from comity.steps.tables.subjects import NOT_INDEXED

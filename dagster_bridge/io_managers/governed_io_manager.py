@@ -482,7 +482,7 @@ def _values(
         UnwritableError: the table cannot be split.
     """
     from comity.steps.tables.arrow import gives_table
-    from comity.steps.tables.columns import split
+    from comity.steps.tables.column_checks import split
 
     values = {str(key): value for key, value in _mapping(obj).items()}
     if values and set(values) <= set(partitions):

@@ -15,7 +15,7 @@ import trio
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pending_intent import TrackedIntent, decisive
+from comity.attestation.machines.tracked_intent import TrackedIntent, decisive
 from comity.node.agents import tables as catalogue
 from comity.node.agents.delegations import Agent
 from comity.node.agents.runners import Calls

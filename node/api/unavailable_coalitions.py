@@ -26,7 +26,7 @@ from comity.node.core.crossings import crossed_by, state_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.published_assets import all_partner_assets
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.errors import ConfigError
 

@@ -28,6 +28,7 @@ from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
 from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.row_counts import Tally
 from comity.node.audit.rows import Row, in_words
 from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
@@ -42,7 +43,6 @@ from comity.node.audit.tables import (
     sheet_head,
     sheet_line,
 )
-from comity.node.audit.tally import Tally
 from comity.node.store.history import Stored
 from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.errors import VerificationError

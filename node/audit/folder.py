@@ -24,7 +24,7 @@ from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.bundling import Bundler
-from comity.node.home.owner_files import read_file
+from comity.node.home.private_files import read_file
 from comity.node.store.history import History, Stored, as_stored
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate

@@ -22,10 +22,10 @@ from comity.node.audit.headline import (
     proofs,
 )
 from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.row_counts import TOTALS, Tally
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of
 from comity.node.audit.statement import Audit
-from comity.node.audit.tally import TOTALS, Tally
 from comity.node.audit.templates import Demand
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.writing.toml_values import date_of

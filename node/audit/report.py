@@ -15,6 +15,7 @@ from comity.node.audit.findings import Findings
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
 from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.row_counts import Tally
 from comity.node.audit.rows import Row
 from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit
@@ -29,7 +30,6 @@ from comity.node.audit.tables import (
     sheet_head,
     sheet_line,
 )
-from comity.node.audit.tally import Tally
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
 from comity.protocol.writing.spelling import asset_spelled

@@ -1,4 +1,4 @@
-"""A row of a report, and its plain words. `requests` derives rows from records."""
+"""A row of a report, and its plain words. `rows_from_records` derives rows from records."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
-from comity.node.home.owner_files import translated
+from comity.node.home.private_files import translated
 from comity.protocol.errors import ConfigError, DecodeError
 
 ENTRIES_MAX: Final = 50_000

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
 
 from comity.node.client.forms import ModeForm, ParameterForm, StepOutcome, WayOutcome
-from comity.protocol.deciding.ways import Way
+from comity.protocol.deciding.execution_modes import Way
 
 IntentStanding: TypeAlias = Literal[
     "asking",

@@ -19,7 +19,7 @@ from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.deciding.column_classes import names_without
-from comity.protocol.deciding.ways import Way
+from comity.protocol.deciding.execution_modes import Way
 
 ParameterForm: TypeAlias = int | str
 ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]

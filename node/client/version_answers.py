@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias, TypedDict, final
 from comity.node.client.answers import Restriction, Term
 from comity.node.client.forms import ParameterForm, StepOutcome
 from comity.protocol.bodies.engine_media_types import Enforced
-from comity.protocol.deciding.ways import Way
+from comity.protocol.deciding.execution_modes import Way
 
 WrongState: TypeAlias = Literal["barred", "marked", "quarantined", "rolled_back"]
 """`barred`: nobody uses the version until the report against it is withdrawn. Its writer has not taken it back."""

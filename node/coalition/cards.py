@@ -16,7 +16,7 @@ from comity.node.coalition.coalition_file import MemberEntry, NodeEntry
 from comity.node.coalition.connectivity import ADD_ADDRESS, meeting_warnings
 from comity.node.coalition.warnings import FileWarning, warning
 from comity.node.home.address import ADDRESSES, dial_addresses
-from comity.node.home.owner_files import PUBLIC, read_toml, write_file
+from comity.node.home.private_files import PUBLIC, read_toml, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAMESPACES_PER_MEMBER_MAX

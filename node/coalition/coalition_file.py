@@ -31,7 +31,7 @@ import msgspec
 from comity.attestation.authority.signing import holder_key_problem, key_problem
 from comity.attestation.bundles.roots import Roots, roots_at
 from comity.node.home.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
-from comity.node.home.owner_files import PUBLIC, read_file, write_file
+from comity.node.home.private_files import PUBLIC, read_file, write_file
 from comity.node.store.rows import coalition_of
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError

@@ -16,7 +16,7 @@ from comity.node.coalition.founding import epoch_of
 from comity.node.core.covered_assets import Reach
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:

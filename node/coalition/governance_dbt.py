@@ -26,7 +26,7 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.warnings import FileWarning, warning_at
-from comity.node.home.owner_files import read_file, read_toml
+from comity.node.home.private_files import read_file, read_toml
 from comity.node.sql_tracing.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation

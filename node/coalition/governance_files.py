@@ -31,7 +31,7 @@ from comity.node.coalition.governance_forms import (
 from comity.node.coalition.rule_lines import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
 from comity.node.coalition.table_terms import entries_for, read_tables
 from comity.node.coalition.warnings import FileWarning, warnings_among
-from comity.node.home.owner_files import read_file, read_toml
+from comity.node.home.private_files import read_file, read_toml
 from comity.protocol.bodies.governance import (
     AssetRule,
     AuthorityClass,
@@ -44,7 +44,7 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
-from comity.protocol.deciding.ways import least_harmful_first
+from comity.protocol.deciding.execution_modes import least_harmful_first
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import (
     ROOTS_BYTES_MAX,

@@ -10,8 +10,8 @@ import msgspec
 from comity.protocol.bodies.governance import (
     ColumnClass,
 )
+from comity.protocol.deciding.execution_modes import WAYS, Way
 from comity.protocol.deciding.value_obligations import PERIOD_DAYS_MAX
-from comity.protocol.deciding.ways import WAYS, Way
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
     INT_MAX,

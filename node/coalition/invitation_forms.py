@@ -18,7 +18,7 @@ import msgspec
 from comity.attestation.authority.signing import Signer, verify_signature
 from comity.node.coalition.cards import Card, format_card, parse_card
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.node.host.process_lock import LOCK_FILE, has_process
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError

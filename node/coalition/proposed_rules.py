@@ -22,7 +22,7 @@ from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
-from comity.node.home.owner_files import PUBLIC, translated, write_file
+from comity.node.home.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.deciding.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.errors import ConfigError

@@ -21,7 +21,7 @@ from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import epoch_of, is_by_ballot
 from comity.node.coalition.warnings import FileWarning, warning
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
+from comity.node.home.private_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import SignedRecord
 

@@ -18,14 +18,13 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.machines.accuser import accuse
 from comity.attestation.machines.acknowledger import acknowledge
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission, Holdings
-from comity.attestation.machines.pending_intent import UNDECIDED, WAITING
-from comity.attestation.machines.requester import Requester
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
     AskAgain,
     Effect,
     Event,
     IntentFiled,
     NewsArrived,
+    Requester,
     SendAsk,
     StandingChanged,
     StoreOwn,
@@ -34,6 +33,7 @@ from comity.attestation.machines.requester_events import (
     VoterAbstained,
     WakeAt,
 )
+from comity.attestation.machines.tracked_intent import UNDECIDED, WAITING
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
 from comity.attestation.machines.voter import Effect as VoterEffect
 from comity.node.client.audit_mode import Observed

@@ -24,7 +24,7 @@ from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.ways import APART
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
 
@@ -77,7 +77,7 @@ def standing_heads(
     """The versions that count as the newest of the slots of an asset, by partition, for work in a realm.
 
     Versions that were rolled back do not count. A preview sees its own versions. For partitions that it has not made,
-    it sees the versions of production. Work in a less harmful way (`comity.protocol.deciding.ways`) sees the
+    it sees the versions of production. Work in a less harmful way (`comity.protocol.deciding.execution_modes`) sees the
     newer of both.
     """
     newest = {head.partition: head for head in own_heads(core, asset, partition, PRODUCTION)}

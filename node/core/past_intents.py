@@ -15,7 +15,7 @@ from typing import Final, cast
 from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.tally import Undecided, VoteRecord, countable, tally
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.pending_intent import UNDECIDED, Standing, TrackedIntent, pause_after
+from comity.attestation.machines.tracked_intent import UNDECIDED, Standing, TrackedIntent, pause_after
 from comity.node.core.intent_state import decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow

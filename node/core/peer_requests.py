@@ -23,8 +23,8 @@ from comity.node.core.vouching import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.bodies.execution import Actuation, Ask
 from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.deciding.extracts import Statement
-from comity.protocol.deciding.ways import APART
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     Answer,

@@ -1,4 +1,4 @@
-"""The versions whose state may have changed by new records. `aftermath` looks at them, a few at a time."""
+"""The versions whose state may have changed by new records. `invalidation` looks at them, a few at a time."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from comity.node.dev.processes import (
     start_process,
 )
 from comity.node.dev.project import Project
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.protocol.errors import ConfigError
 
 LOAD_S: Final = 300.0

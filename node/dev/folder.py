@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.home.home import SOCKET_BYTES_MAX, Home, SubPath
-from comity.node.home.owner_files import translated
+from comity.node.home.private_files import translated
 from comity.protocol.errors import ConfigError
 
 REALM: Final = "preview/dev"

@@ -27,7 +27,7 @@ from comity.node.dev.folder import (
 )
 from comity.node.home.address import bind_problem
 from comity.node.home.config import read_config
-from comity.node.home.owner_files import PUBLIC, write_file
+from comity.node.home.private_files import PUBLIC, write_file
 from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
 from comity.node.maintenance.new_home import NewHome
 from comity.protocol.errors import ConfigError

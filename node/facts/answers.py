@@ -11,7 +11,7 @@ from comity.attestation.judgement.claims import causes_in, mode_without_claim, o
 from comity.attestation.judgement.inherited_classes import exempt_names
 from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import refused_classes
-from comity.attestation.machines.pending_intent import TrackedIntent
+from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.node.client.forms import (
     LeftOut,
     PermittedOutput,
@@ -40,8 +40,8 @@ from comity.protocol.bodies.execution import Actuation, Ask, Claim, Intent, Obse
 from comity.protocol.bodies.outcome import Cause, Mode, Need, Obligation, indices_of, union
 from comity.protocol.deciding.column_classes import WITHOUT_CLASS
 from comity.protocol.deciding.editions import Edition
+from comity.protocol.deciding.execution_modes import way_in
 from comity.protocol.deciding.vouchers import VOUCHER
-from comity.protocol.deciding.ways import way_in
 from comity.protocol.writing.spelling import column_as_written
 from comity.protocol.writing.verified import VerifiedRecord
 

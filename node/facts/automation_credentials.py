@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.revocations import state_of
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.ways import APART
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.verified import VerifiedRecord
 

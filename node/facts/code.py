@@ -22,8 +22,8 @@ from comity.attestation.judgement.reviews import (
     is_person,
     review_problem,
 )
-from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.attestation.judgement.case import AssumedNeeds
-from comity.attestation.machines.pending_intent import TrackedIntent
+from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.core.challenges import RENEW_S
 from comity.node.core.core import CoalitionCore

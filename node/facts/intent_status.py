@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.case import Governance
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs

@@ -35,7 +35,7 @@ from comity.node.home.address import (
     page_origin,
     webhook_url,
 )
-from comity.node.home.owner_files import read_toml, write_file
+from comity.node.home.private_files import read_toml, write_file
 from comity.protocol.writing.identifiers import Code, MemberId, SpiffeId, member_of
 from comity.protocol.writing.toml_document import (
     SETTINGS,

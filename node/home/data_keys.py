@@ -12,7 +12,7 @@ from typing import Final
 from comity.node.client.value_forms import key_id
 from comity.node.fates import SHARED_KEY
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import PRODUCTION
 

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from comity.attestation.authority.signing import P256, key_id, low_s, verify_signature
 from comity.node.home.keystore import load_public
-from comity.node.home.owner_files import read_private
+from comity.node.home.private_files import read_private
 from comity.node.messages.escaping import visible
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ComityError, ConfigError, DeviceError

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.audit_mode import OBSERVED_FILE, Observed
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.node.host.process_lock import LOCK_FILE
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ComityError, ConfigError

@@ -37,7 +37,7 @@ from comity.attestation.authority.signing import (
     key_id,
     key_problem,
 )
-from comity.node.home.owner_files import PUBLIC, read_file, write_file
+from comity.node.home.private_files import PUBLIC, read_file, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 

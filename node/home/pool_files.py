@@ -10,7 +10,7 @@ import msgspec
 
 from comity.node.client.pool_forms import OfferForm
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, translated, write_file
+from comity.node.home.private_files import read_file, translated, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile
 

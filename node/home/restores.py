@@ -12,7 +12,7 @@ import msgspec
 
 from comity.node.core.restored_credentials import Restore, RestoreState
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_values import date_of

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import secret_id
 

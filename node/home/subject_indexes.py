@@ -17,7 +17,7 @@ from comity.node.client.subject_forms import IndexPartForm
 from comity.node.client.value_forms import LISTED_BYTES, LISTED_MAX, ListedValues
 from comity.node.home.data_keys import derived_key
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated
+from comity.node.home.private_files import OWNER_ONLY, read_file, sync_folder, translated
 from comity.node.subjects.subject_index import (
     HASH_BYTES,
     HEADING_BYTES_MAX,

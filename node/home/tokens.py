@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.home.home import ROLES, Home
-from comity.node.home.owner_files import read_private, write_file
+from comity.node.home.private_files import read_private, write_file
 from comity.node.host.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
 

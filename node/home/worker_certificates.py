@@ -30,7 +30,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from comity.node.home.address import host_and_port
 from comity.node.home.config import Config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, read_private, write_file
+from comity.node.home.private_files import read_file, read_private, write_file
 from comity.protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3_650

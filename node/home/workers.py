@@ -15,7 +15,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_private, sync_folder, write_file
+from comity.node.home.private_files import read_private, sync_folder, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import AssetPattern, Realm, pattern_matches
 

@@ -23,7 +23,7 @@ from comity.node.coalition.governance_files import (
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.home.home import Home
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.new_coalition import NewCoalition, authority, found_coalition
 from comity.node.maintenance.new_home import NewHome

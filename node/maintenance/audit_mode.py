@@ -21,7 +21,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import controls, placed_controls, write_control
 from comity.node.facts.audit_mode import AuditMode, audit_modes
 from comity.node.home.home import Home, read_noted
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.node.home.restores import read_restores
 from comity.protocol.errors import ConfigError
 

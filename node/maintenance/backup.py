@@ -30,7 +30,7 @@ from comity.node.coalition.coalition_file import read_coalition
 from comity.node.fates import FILES, fate_of
 from comity.node.home.config import Config, read_config, write_config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device, sync_folder
+from comity.node.home.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
 from comity.node.home.sealing_secrets import files_for_backup, keep_backed_up
 from comity.node.signing.hand import now
 from comity.node.store.snapshot import require_sound, snapshot

@@ -18,7 +18,7 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

@@ -20,7 +20,7 @@ from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.governance_names import epoch_warnings
+from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import ballot_key_of
 from comity.node.coalition.verifying import verified
 from comity.node.coalition.view import policies_of
@@ -28,7 +28,7 @@ from comity.node.home.config import Config, read_config
 from comity.node.home.copy_notes import Note
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import is_encrypted, load_key
-from comity.node.home.owner_files import read_file
+from comity.node.home.private_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
 from comity.node.home.sealing_secrets import files_for_backup, sealing_secret
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens

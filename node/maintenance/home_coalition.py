@@ -25,7 +25,7 @@ from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.next_epoch_drafts import card_in
 from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
 from comity.node.home.home import Home
-from comity.node.home.owner_files import PUBLIC, translated, write_file
+from comity.node.home.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.body_decoding import decode_body

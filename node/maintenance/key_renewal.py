@@ -37,7 +37,7 @@ from comity.node.home.keystore import (
     load_seed,
     write_companion,
 )
-from comity.node.home.owner_files import write_file
+from comity.node.home.private_files import write_file
 from comity.node.maintenance.disk_set_back import note_set_back
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.signing.counterparts import hands_of, known_records, revoked_by

@@ -10,7 +10,7 @@ from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
 from comity.node.home.address import bind_problem, dial_addresses, is_local, listen_address
 from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_toml, write_file
+from comity.node.home.private_files import read_toml, write_file
 from comity.node.host.process_lock import has_process
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import with_value

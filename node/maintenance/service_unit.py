@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.home.home import Home
-from comity.node.home.owner_files import PUBLIC, write_file
+from comity.node.home.private_files import PUBLIC, write_file
 
 UNIT: Final = "comity-node.service"
 

@@ -26,7 +26,7 @@ from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of
 from comity.node.views import node_state
-from comity.node.views.credential_ends import NOTICE_S, credential_ends
+from comity.node.views.credential_expiry import NOTICE_S, credential_ends
 from comity.node.views.invalidated_versions import own_wrong
 from comity.node.views.outflow import Exit, Outflow
 from comity.node.views.paging import LISTED_MAX, newest_stored

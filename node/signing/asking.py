@@ -17,7 +17,7 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.node.client import StepForm
 from comity.node.client.forms import InputForm, OutputForm
 from comity.node.client.plain_values import plain
-from comity.node.home.owner_files import read_file
+from comity.node.home.private_files import read_file
 from comity.node.messages.escaping import is_visible
 from comity.node.messages.validation_errors import misfit
 from comity.node.signing.hand import BEFORE_S, body_of, credential_body, decoded, now

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
 from comity.node.home.devices import KeyName
@@ -20,7 +20,7 @@ from comity.node.home.workers import list_tokens, revoke
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revoked
 from comity.node.signing.hand import Hand
-from comity.protocol.deciding.ways import APART
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import Realm, has_form
 

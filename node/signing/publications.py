@@ -18,7 +18,7 @@ from comity.node.clock import DAY_S
 from comity.node.coalition.founding import epoch_of, require_known_rules
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.view import policies_of, taxonomy_of
-from comity.node.home.owner_files import read_file
+from comity.node.home.private_files import read_file
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, now
 from comity.protocol.bodies.execution import Transition

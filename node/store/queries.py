@@ -3,7 +3,7 @@
 Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
 the cost of an fsync, so such a call belongs into a worker thread.
 
-The order of answers depends only on the set of records. Only the feed and `FiledRecord.place` show the order of arrival.
+The order of answers depends only on the set of records. Only the feed and `FiledRecord.place` show their arrival.
 
 Tests and simulations have a store in memory with the same methods. One test suite covers both.
 """

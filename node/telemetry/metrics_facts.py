@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from prometheus_client import generate_latest
 
-from comity.attestation.machines.pending_intent import UNDECIDED, TrackedIntent
+from comity.attestation.machines.tracked_intent import UNDECIDED, TrackedIntent
 from comity.node.client.answers import LogStatus
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
@@ -23,7 +23,7 @@ from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
-from comity.node.views.credential_ends import credential_ends
+from comity.node.views.credential_expiry import credential_ends
 from comity.node.views.invalidated_versions import STATES, own_wrong
 from comity.node.views.log_state import log_status
 from comity.node.views.member_problems import proofs_held, undecidable, voting_members

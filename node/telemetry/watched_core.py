@@ -13,7 +13,7 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.machines.holdings import Admission
-from comity.attestation.machines.requester_events import Effect, SendAsk, StandingChanged, StoreOwn
+from comity.attestation.machines.requester import Effect, SendAsk, StandingChanged, StoreOwn
 from comity.attestation.machines.voter import AskArrived
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore

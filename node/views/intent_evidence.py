@@ -7,8 +7,8 @@ from typing import Any
 
 from comity.attestation.evidence.verdict import TIER_MAX
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.machines.pending_intent import UNDECIDED
 from comity.attestation.machines.records_for_ask import gather
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.intent_status import governance_of, newest_decision

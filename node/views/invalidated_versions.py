@@ -25,7 +25,7 @@ from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.version_reports import said_of
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Verification
-from comity.protocol.deciding.ways import APART
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.answers import IntentStanding
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import CoalitionCore

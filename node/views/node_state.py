@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from comity import __version__
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.clearance.clearing import why_not_begun
 from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way

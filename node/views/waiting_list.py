@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copies import Result
 from comity.node.client.forms import TermForm

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.deciding.evidence import Hardware
-from comity.protocol.deciding.ways import WAYS_MAX
+from comity.protocol.deciding.execution_modes import WAYS_MAX
 from comity.protocol.limits import (
     ADDRESSES_MAX,
     CHAIN_MAX,

@@ -1,6 +1,6 @@
 """The reader of all TOML files that people write: settings, coalition files, cards, roots, policies, intent files.
 
-Every error names the file, the line and the key. `parse_toml` reads a text; `read_toml` in `node/home/owner_files.py`
+Every error names the file, the line and the key. `parse_toml` reads a text; `read_toml` in `node/home/private_files.py`
 reads a file. `TomlDocument.read` makes a value whose class says how a file writes each field. `TomlDocument.convert`
 reads a file by a schema of msgspec, which is fast for long lists.
 """

@@ -34,7 +34,7 @@ AT_FIRST_USE: Final = (
     "pyarrow.parquet",
     "comity.steps.project_stores.stored_table",
     "comity.protocol.writing.body_decoding",
-    "comity.steps.tables.columns",
+    "comity.steps.tables.column_checks",
     "comity.steps.storage.content_digest",
     "comity.steps.tables.kept_types",
     "comity.steps.tables.subjects",

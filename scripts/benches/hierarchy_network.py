@@ -19,14 +19,14 @@ from msgspec.structs import replace
 from comity.attestation.authority import recognised_coalitions, signing
 from comity.attestation.judgement import policy_facts
 from comity.attestation.machines.carrying import PendingVoucher
-from comity.attestation.machines.pending_intent import TrackedIntent
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
     Event,
     IntentFiled,
     StoreOwn,
     VoteArrived,
     VoterAbstained,
 )
+from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.attestation.machines.voter import AskArrived, StoreRecords, StoreVote
 from comity.attestation.policy import engine
 from comity.protocol.exchange.frames import (

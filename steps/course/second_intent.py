@@ -94,7 +94,7 @@ def asked_again(
 
 def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
     """Whether a permit allows more than the permit `before`. A policy may have changed between the two decisions."""
-    from comity.steps.engines.classes import keys_in
+    from comity.steps.engines.lost_classes import keys_in
 
     # A permit without a list of columns may allow any column. The empty name stands for that.
     adds_column = before.columns and not set(before.columns).issuperset(output.columns or [""])
@@ -112,7 +112,7 @@ def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
 
 def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
     """The obligations with their parameters, as a set. An obligation about values has an entry per column or key."""
-    from comity.steps.engines.classes import keys_in
+    from comity.steps.engines.lost_classes import keys_in
 
     obligations = set[tuple[object, ...]]()
     for term in output.obligations:

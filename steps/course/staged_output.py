@@ -71,7 +71,7 @@ class StagedOutput(Output):
             if not needs_sampling:
                 return version
         from comity.steps.permits.restriction import restricted
-        from comity.steps.tables.columns import with_empty_texts
+        from comity.steps.tables.column_checks import with_empty_texts
         from comity.steps.tables.data_frames import PANDAS, is_lazy, kind_of, marked
 
         self._has_lazy_table |= is_lazy(table)

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.governed_models import HeldModels
 from comity.steps.dbt.internals import run_dbt
 from comity.steps.dbt.plan import read_plan
 

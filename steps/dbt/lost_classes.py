@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
 from comity.node.sql_tracing.sources import sql_sources
-from comity.steps.dbt.narrowing import require_anew
-from comity.steps.engines.classes import followed, key_of, keys_in, sources_of
+from comity.steps.dbt.restricting import require_anew
 from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.lost_classes import followed, key_of, keys_in, sources_of
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:

@@ -74,7 +74,7 @@ def publish(
         EngineFailedError: the engine fails.
     """
     # Steps without a query need nothing that follows SQL.
-    from comity.steps.engines.classes import for_query
+    from comity.steps.engines.lost_classes import for_query
 
     engine, permit = target.engine, permitted or _WHOLE
     rows = as_rows(engine, query.sql)

@@ -15,7 +15,7 @@ from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
-    from comity.steps.tables.columns import Window
+    from comity.steps.tables.column_checks import Window
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
     Raises:
         UnwritableError: a column is of another type, a row belongs to another partition, or a subject is invalid.
     """
-    from comity.steps.tables.columns import outside_of, same_type, type_names
+    from comity.steps.tables.column_checks import outside_of, same_type, type_names
     from comity.steps.tables.subjects import subjects_in
 
     types = type_names(schema) if schema is not None and declared.types else {}

@@ -15,7 +15,7 @@ from comity.attestation.bundles.offline import case_of, differences, read_unpinn
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester_events import AskAgain, IntentFiled, SendAsk, VoterAbstained
+from comity.attestation.machines.requester import AskAgain, IntentFiled, SendAsk, VoterAbstained
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreVote
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError, VerificationError

@@ -32,7 +32,7 @@ from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.verifying import require_joinable
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import PUBLIC, write_file
+from comity.node.home.private_files import PUBLIC, write_file
 from comity.node.maintenance.new_home import NewHome, make_home
 from comity.node.run import HomeContents, Ready, read_home_contents, run_node
 from comity.node.signing.hand import Hand, passphrase_from

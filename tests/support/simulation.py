@@ -21,7 +21,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.tally import full_extents
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
     Event,
     IntentFiled,
     NewsArrived,

@@ -17,10 +17,10 @@ from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import Requester
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
     Effect,
     IntentFiled,
+    Requester,
     SendAsk,
     StoreOwn,
     TimePassed,

@@ -35,7 +35,7 @@ def share(
     """
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import SECRET_BYTES, as_handed, shared_key
-    from comity.node.home.owner_files import write_file
+    from comity.node.home.private_files import write_file
     from comity.node.signing.known_names import wanted_purpose_warnings
 
     hand = at.hand()
@@ -106,7 +106,7 @@ def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[b
 def _keep(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
     from comity.node.home.data_keys import shared_key, shared_place
-    from comity.node.home.owner_files import write_file
+    from comity.node.home.private_files import write_file
 
     home, unbound = hand.home, shared_place(hand.home, purpose)
     if shared_key(home, purpose, coalitions) != key:

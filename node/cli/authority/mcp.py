@@ -41,7 +41,7 @@ def mcp(
     from comity.node.client.agent_client import AgentClient
     from comity.node.home.home import find_home
     from comity.node.home.keystore import author_from_key
-    from comity.node.home.owner_files import read_file
+    from comity.node.home.private_files import read_file
     from comity.node.signing.hand import passphrase_from
 
     author = author_from_key(key, "", passphrase=passphrase_from(passphrase_file))

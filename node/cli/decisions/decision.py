@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from comity.node.cli.decisions.decision_words import say_decision
-from comity.node.cli.decisions.decision_workings import say_workings
+from comity.node.cli.decisions.evaluation_traces import say_workings
 from comity.node.cli.decisions.intent_words import ID_DIGITS, RUN_DIGITS, slots_of
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE

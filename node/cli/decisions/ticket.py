@@ -108,7 +108,7 @@ def ticket(
 
 def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
     """Give the tickets of a run, one for each coalition, to the node or to a file."""
-    from comity.node.home.owner_files import write_file
+    from comity.node.home.private_files import write_file
 
     if out is not None:
         write_file(out, b"".join(each.encoded() for each in tickets), replace=force)

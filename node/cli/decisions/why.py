@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
-from comity.node.cli.decisions.decision_workings import say_lines
+from comity.node.cli.decisions.evaluation_traces import say_lines
 from comity.node.cli.decisions.intent_words import (
     VOTES,
     because_open,

@@ -107,7 +107,7 @@ def new(
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
-    from comity.node.coalition.governance_names import name_warnings, require_members
+    from comity.node.coalition.name_warnings import name_warnings, require_members
     from comity.node.coalition.view import standing_of
     from comity.node.coalition.warnings import warning
     from comity.node.signing.hand import now
@@ -211,7 +211,7 @@ def show_file(
     shown, with what they change. Otherwise the rules in force are shown.
     """
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
     from comity.node.coalition.view import changes_of, governance_of, standing_of
 
     hand = at.hand()
@@ -445,7 +445,7 @@ def roots(
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.verifying import verified
-    from comity.node.home.owner_files import PUBLIC, write_file
+    from comity.node.home.private_files import PUBLIC, write_file
 
     require_free(out, force=force)
     hand = at.hand()

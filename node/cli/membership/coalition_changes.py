@@ -51,7 +51,7 @@ def _draft(
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import sign_draft
-    from comity.node.coalition.governance_names import epoch_warnings
+    from comity.node.coalition.name_warnings import epoch_warnings
     from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.view import changes_of, standing_of
     from comity.node.signing.hand import now
@@ -159,7 +159,7 @@ def upgrade(
     """
     from comity.attestation.bundles.engine import engine_id
     from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.governance_names import require_members
+    from comity.node.coalition.name_warnings import require_members
     from comity.node.coalition.next_epoch_drafts import Changes, draft_successor
 
     require_free(out, force=force)
@@ -312,7 +312,7 @@ def _leave_at_once(at: CommonOptions) -> None:
         ConfigError: the home has no other coalition.
     """
     from comity.node.coalition.memberships import memberships
-    from comity.node.home.owner_files import write_file
+    from comity.node.home.private_files import write_file
 
     hand = at.hand()
     file = hand.coalition()

@@ -34,8 +34,8 @@ from comity.node.client.governance_answers import EpochProposal
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
-from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
 from comity.node.coalition.memberships import belongings, require_new_name
+from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent
 from comity.node.coalition.verifying import require_author, verified
 from comity.node.coalition.view import bodies_missing, changes_of, governance_of, standing_of

@@ -30,7 +30,6 @@ from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
-from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
 from comity.node.coalition.invitation_code import Code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.coalition.invitation_forms import (
@@ -45,6 +44,7 @@ from comity.node.coalition.invitation_forms import (
 )
 from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import memberships, require_new_name
+from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.verifying import verified
 from comity.node.coalition.view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.home.peer_proxy import connector

@@ -37,10 +37,10 @@ from comity.node.coalition.cards import Card, read_card, require_distinct
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
-from comity.node.coalition.governance_names import epoch_warnings
 from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
 from comity.node.coalition.invitation_forms import Folder, Founders, Introduction, Invitation, Offer, Request
 from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.signed_successors import keep_to_successor

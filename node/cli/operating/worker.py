@@ -58,7 +58,7 @@ def issue(
     """
     from comity.node.home.address import bind_problem, host_and_port
     from comity.node.home.config import read_config
-    from comity.node.home.owner_files import write_file
+    from comity.node.home.private_files import write_file
     from comity.node.home.worker_certificates import names_of, trusted_by_workers
     from comity.node.home.workers import issue as issue_token
 

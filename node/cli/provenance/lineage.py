@@ -281,7 +281,7 @@ def export(
     Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
     files that your organization wrote, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
     """
-    from comity.node.home.owner_files import PUBLIC, write_file
+    from comity.node.home.private_files import PUBLIC, write_file
     from comity.protocol.exchange.bundle import decode_bundle
 
     require_free(out, force=force)
@@ -328,7 +328,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
     from comity.node.formats import dsse, in_toto, prov
     from comity.node.home.home import NODE_KEY
     from comity.node.home.keystore import load_key
-    from comity.node.home.owner_files import PUBLIC, write_file
+    from comity.node.home.private_files import PUBLIC, write_file
 
     lines: list[Any]
     keys: list[dict[str, str]] = []

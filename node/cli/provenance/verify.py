@@ -109,7 +109,7 @@ def verify(
 
 def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder: bool) -> Roots:
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
-    from comity.node.home.owner_files import read_file
+    from comity.node.home.private_files import read_file
 
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
@@ -125,7 +125,7 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
 def _roots_in(file: Path, digits: str | None) -> Roots:
     """The roots with a fingerprint, among those of the epochs of a bundle or a proof."""
     from comity.attestation.bundles.roots import require_fingerprint, roots_at
-    from comity.node.home.owner_files import read_file
+    from comity.node.home.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
 
@@ -157,7 +157,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
     from comity.node.cli.provenance.verify_content import Contents
-    from comity.node.home.owner_files import read_file
+    from comity.node.home.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 

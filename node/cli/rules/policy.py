@@ -80,7 +80,7 @@ def template(
         show({"files": made["written"]} | made, as_json, lambda out: _say_proposed(out, folder, made))
         return
     from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
-    from comity.node.home.owner_files import PUBLIC, translated, write_file
+    from comity.node.home.private_files import PUBLIC, translated, write_file
 
     with translated(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
@@ -144,7 +144,7 @@ def lint_policy(
     """
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
-    from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.unclassed_columns import in_policy
     from comity.node.signing.known_names import known_members
 
@@ -394,7 +394,7 @@ def _draft(
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
-    from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.next_epoch_drafts import draft_successor
     from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.view import changes_of, standing_of, taxonomy_of

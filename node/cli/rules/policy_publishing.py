@@ -37,8 +37,8 @@ from comity.node.coalition.governance_files import (
     read_taxonomy,
     warnings_of,
 )
-from comity.node.coalition.governance_names import misspelt_assets, name_warnings
 from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_mistakes import AssetForecast, check_lines, require_known_classes
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE

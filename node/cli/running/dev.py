@@ -209,7 +209,7 @@ class _Session:
         from comity.node.dev.dagster_processes import answer_of, load, serve
         from comity.node.dev.folder import COALITION, REALM
         from comity.node.dev.founding import FIRST_ASSET, found, make_first_asset, require_resumable
-        from comity.node.home.owner_files import write_file
+        from comity.node.home.private_files import write_file
 
         folder = self.folder
         if resumed:

@@ -123,7 +123,7 @@ def _document(
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
     from comity.node.client import worker_access
-    from comity.node.home.owner_files import read_file, read_toml
+    from comity.node.home.private_files import read_file, read_toml
 
     document = read_toml(intent, INTENT_BYTES_MAX)
     # A worker has no home: the variables that it has instead are read when the node is asked.

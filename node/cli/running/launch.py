@@ -187,7 +187,7 @@ def _waited(webserver: Webserver, run: str, wait_s: int) -> RunState:
 
 
 def _config(path: Path | None) -> dict[str, Any]:
-    from comity.node.home.owner_files import read_file
+    from comity.node.home.private_files import read_file
 
     if path is None:
         return {}

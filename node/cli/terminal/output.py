@@ -81,7 +81,7 @@ def warn(warnings: Sequence[str], *, strict: bool) -> None:
 
 def table(out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty: str) -> None:
     """Print a table with headings, or a sentence if there are no rows."""
-    from comity.node.cli.terminal.columns import table_lines
+    from comity.node.cli.terminal.table_layout import table_lines
 
     cells = [[visible(str(cell)) for cell in row] for row in rows]
     if not cells:

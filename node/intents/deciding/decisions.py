@@ -42,8 +42,8 @@ from typing import TypeAlias
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pending_intent import UNDECIDED
-from comity.attestation.machines.requester_events import PermitNarrowed
+from comity.attestation.machines.requester import PermitNarrowed
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
@@ -72,7 +72,7 @@ from comity.node.intents.drafting.shares import (
 )
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.ways import way_in
+from comity.protocol.deciding.execution_modes import way_in
 
 LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""

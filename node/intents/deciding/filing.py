@@ -11,8 +11,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.held_vouchers import standing_vouchers
-from comity.attestation.machines.pending_intent import ENDED, UNDECIDED
-from comity.attestation.machines.requester_events import IntentWithdrawn
+from comity.attestation.machines.requester import IntentWithdrawn
+from comity.attestation.machines.tracked_intent import ENDED, UNDECIDED
 from comity.node.clearance.clearing import needs_new_decision
 from comity.node.clearance.request import HeldPermit
 from comity.node.client.forms import (

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from comity.attestation.machines.pending_intent import TrackedIntent
+from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by

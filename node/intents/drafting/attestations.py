@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.requester_events import EvidenceArrived
+from comity.attestation.machines.requester import EvidenceArrived
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

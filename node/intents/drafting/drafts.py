@@ -50,7 +50,7 @@ from comity.protocol.bodies.execution import (
     RunReference,
 )
 from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.ways import Way, realm_of
+from comity.protocol.deciding.execution_modes import Way, realm_of
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.writing.encoding import encode

@@ -28,7 +28,7 @@ from comity.node.messages.terms import need_form
 from comity.node.store.rows import IntentRow
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Mode, union
-from comity.protocol.deciding.ways import Way, least_harmful_first, way_in
+from comity.protocol.deciding.execution_modes import Way, least_harmful_first, way_in
 
 WaysTried: TypeAlias = tuple[WayTried, ...]
 

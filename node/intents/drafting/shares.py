@@ -13,7 +13,7 @@ from comity.node.intents.drafting.crossings import shares_of
 from comity.node.intents.drafting.deciding_coalitions import divided, newest_version
 from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
 from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, way_for_all
-from comity.protocol.deciding.ways import realm_of
+from comity.protocol.deciding.execution_modes import realm_of
 from comity.protocol.writing.identifiers import sha256
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from comity.attestation.machines.pending_intent import UNDECIDED
+from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.forms import StepAnswer, StepForm, TermForm
 from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
 from comity.node.core.core import CoalitionCore

@@ -47,8 +47,8 @@ from comity.node.store.rows import Withheld
 from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.deciding.editions import Edition, excess
+from comity.protocol.deciding.execution_modes import way_in
 from comity.protocol.deciding.extracts import source_of
-from comity.protocol.deciding.ways import way_in
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.exchange.sealing import SECRET_ID_BYTES, salt_of
 from comity.protocol.exchange.sealing import salted as salted_digest

@@ -33,6 +33,7 @@ from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.column_classes import column_key
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
 from comity.protocol.deciding.replaced_values import Earlier, Replaced, keys_compared, list_term
 from comity.protocol.deciding.value_obligations import (
@@ -45,7 +46,6 @@ from comity.protocol.deciding.value_obligations import (
     WITHOUT_FLAGGED,
     columns_of,
 )
-from comity.protocol.deciding.ways import APART
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.spelling import column_spelled
 from comity.protocol.writing.verified import VerifiedRecord

@@ -20,6 +20,7 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.class_obligations import keyed_obligations
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, Start
 from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
 from comity.protocol.deciding.replaced_values import (
     OLDER_ROWS,
@@ -38,7 +39,6 @@ from comity.protocol.deciding.value_obligations import (
     REPLACEMENTS,
     columns_of,
 )
-from comity.protocol.deciding.ways import APART
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.spelling import column_as_written
 from comity.protocol.writing.verified import VerifiedRecord, only

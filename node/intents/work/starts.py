@@ -37,7 +37,7 @@ from comity.node.intents.work.copies import require_store_with_copies
 from comity.node.store.head_names import filed_as
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start
 from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.ways import APART
+from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
-from comity.steps.storage.duckdb.engines import connect
+from comity.steps.storage.duckdb.attaching import connect
 from comity.steps.storage.port import FileError
 
 Connection: TypeAlias = Any

@@ -19,7 +19,7 @@ from comity.steps.permits.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
 from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
-from comity.steps.storage.duckdb import large as duckdb_large
+from comity.steps.storage.duckdb import large_tables as duckdb_large
 from comity.steps.storage.duckdb import versions as duckdb_versions
 from comity.steps.storage.duckdb.connection import (
     BUSY_MAX_S,
@@ -29,7 +29,7 @@ from comity.steps.storage.duckdb.connection import (
     transaction,
     translated,
 )
-from comity.steps.storage.duckdb.large import StoredTable
+from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.versions import (
     DEFAULT_SCHEMA,
     OWN_SCHEMA,

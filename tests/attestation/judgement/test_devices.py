@@ -18,8 +18,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import AssumedNeeds
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.explain import explain
-from comity.attestation.machines.requester import EVIDENCE_WAIT_S
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
+    EVIDENCE_WAIT_S,
     EvidenceArrived,
     IntentFiled,
     NewsArrived,

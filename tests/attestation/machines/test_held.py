@@ -8,22 +8,23 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.pending_intent import Standing, TrackedIntent
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import RETURNS_MAX, Requester
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
+    RETURNS_MAX,
     AskAgain,
     Effect,
     Event,
     IntentFiled,
     IntentWithdrawn,
     NewsArrived,
+    Requester,
     SendAsk,
     StandingChanged,
     StoreOwn,
     TimePassed,
     WakeAt,
 )
+from comity.attestation.machines.tracked_intent import Standing, TrackedIntent
 from comity.attestation.machines.voter import Voter
 from comity.protocol.bodies.execution import Ask, Observation
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX

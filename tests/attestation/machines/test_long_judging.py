@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester_events import (
+from comity.attestation.machines.requester import (
     IntentFiled,
     SendAsk,
     TimePassed,

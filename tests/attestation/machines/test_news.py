@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import pending_intent as machine
 from comity.attestation.machines import requester
+from comity.attestation.machines import tracked_intent as machine
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.requester_events import NewsArrived, SendAsk
+from comity.attestation.machines.requester import NewsArrived, SendAsk
 from comity.protocol.limits import START_MARGIN_S
 from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord

@@ -21,7 +21,7 @@ from comity.attestation.judgement.tally import (
     tally,
 )
 from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester_events import IntentFiled, SendAsk, TimePassed, VoteArrived
+from comity.attestation.machines.requester import IntentFiled, SendAsk, TimePassed, VoteArrived
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.contradictions import proof_of
 from comity.protocol.bodies.execution import Ask, ScopeEpoch

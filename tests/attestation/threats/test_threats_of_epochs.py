@@ -11,7 +11,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.lineage import Certificates, read_input
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.requester_events import IntentFiled, SendAsk
+from comity.attestation.machines.requester import IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived, Decline
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.bodies.governance import Member

@@ -23,7 +23,7 @@ from comity.attestation.judgement import tally as tally_module
 from comity.attestation.judgement.lineage import read_input
 from comity.attestation.judgement.tally import PermittedByQuorum, tally
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester_events import AskAgain, NewsArrived
+from comity.attestation.machines.requester import AskAgain, NewsArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.execution import Ask, Item, ItemClass, Observation, ScopeEpoch
 from comity.protocol.bodies.governance import ReferenceValues

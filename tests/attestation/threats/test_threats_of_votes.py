@@ -10,8 +10,7 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.tally import vote_problem
-from comity.attestation.machines.requester import NEWS_GAP_S
-from comity.attestation.machines.requester_events import NewsArrived, SendAsk
+from comity.attestation.machines.requester import NEWS_GAP_S, NewsArrived, SendAsk
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.governance import ReferenceValues
@@ -146,7 +145,7 @@ def test_a_quorum_that_agrees_is_enough() -> None:
 
 def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> list[str]:
     """File an intent and deliver the members' votes one by one. Returns the standing after each."""
-    from comity.attestation.machines.requester_events import IntentFiled, VoteArrived
+    from comity.attestation.machines.requester import IntentFiled, VoteArrived
 
     requester = world[intent.header.member].requester
     effects = requester.handle(START, IntentFiled(intent))

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.node.cli.terminal.columns import table_lines
 from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.table_layout import table_lines
 from comity.node.cli.terminal.words import own_name
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.home.keystore import companion, load_key

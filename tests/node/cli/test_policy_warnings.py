@@ -12,7 +12,7 @@ from api_calls import solo, step, submit
 from comity.node.client import NodeClient
 from comity.node.client.governance_forms import DecisionTrialAnswer, OutdatedAsset
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.governance_names import misspelt_assets
+from comity.node.coalition.name_warnings import misspelt_assets
 from comity.node.home.home import Home
 from comity.protocol.errors import ConfigError
 from command_line import comity

@@ -17,7 +17,7 @@ from comity.node.coalition.governance_files import (
     read_rules,
     read_taxonomy,
 )
-from comity.node.coalition.governance_names import name_warnings
+from comity.node.coalition.name_warnings import name_warnings
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Release
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError

@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.requester_events import IntentFiled, SendAsk
+from comity.attestation.machines.requester import IntentFiled, SendAsk
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.machines.requester_events import IntentFiled, SendAsk
+from comity.attestation.machines.requester import IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from comity.attestation.machines import requester
-from comity.attestation.machines.pending_intent import TrackedIntent
-from comity.attestation.machines.requester_events import NewsArrived, VoteArrived, VoterAbstained
+from comity.attestation.machines.requester import NewsArrived, VoteArrived, VoterAbstained
+from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused

@@ -22,8 +22,8 @@ from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import Peer, parse_address
 from comity.node.clock import SystemClock
 from comity.node.home.config import Config, format_config, read_config, write_config
-from comity.node.home.owner_files import write_file
 from comity.node.home.peer_proxy import connector
+from comity.node.home.private_files import write_file
 from comity.node.maintenance.doctor import examine
 from comity.node.run import libp2p_transport
 from comity.protocol.errors import ConfigError

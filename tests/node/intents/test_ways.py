@@ -40,7 +40,7 @@ from comity.node.signing.asking import StepOptions, step_form
 from comity.node.views import node_state as views
 from comity.node.views.invalidated_versions import own_wrong
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.deciding.ways import APART, WAYS, least_harmful_first, realm_of, way_in
+from comity.protocol.deciding.execution_modes import APART, WAYS, least_harmful_first, realm_of, way_in
 from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body

@@ -8,7 +8,7 @@ import pytest
 
 from comity.node.clock import DAY_S
 from comity.node.facts.approvers import held_by
-from comity.node.views.credential_ends import credential_ends
+from comity.node.views.credential_expiry import credential_ends
 from comity.node.views.node_state import credentials
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord

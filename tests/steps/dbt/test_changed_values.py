@@ -27,9 +27,9 @@ from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitVal
 from comity.node.subjects.subject_index import keyed
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.dbt import relation_content
-from comity.steps.dbt.held_models import BuiltRelation, HeldModels
-from comity.steps.dbt.narrowing import narrow
+from comity.steps.dbt.governed_models import BuiltRelation, HeldModels
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
+from comity.steps.dbt.restricting import narrow
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.obligations import counts_persons
 from comity.steps.permits.restriction import _restricted_whole, restricted

@@ -12,7 +12,7 @@ import duckdb
 import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
-from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.governed_models import HeldModels
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.plan import BuiltModel, Plan, Results
 from permits import permit_of

@@ -22,7 +22,7 @@ from comity.node.home.home import Home
 from comity.node.home.subject_indexes import listed, search
 from comity.node.subjects.subject_index import Subjects, index_of, subject_text
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.narrowing import narrow
+from comity.steps.dbt.restricting import narrow
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.governed_models import HeldModels
 from comity.steps.dbt.plan import Plan
 from comity.steps.evidence.checkout import sources_in
 from comity.steps.evidence.dbt_sources import DbtSources

@@ -19,8 +19,8 @@ from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.deciding.column_classes import column_key, key_in_policy
 from comity.protocol.deciding.value_obligations import text_in_term
 from comity.steps.agent_queries.extracts import permitted_part
-from comity.steps.dbt.held_models import BuiltRelation
-from comity.steps.dbt.narrowing import narrow
+from comity.steps.dbt.governed_models import BuiltRelation
+from comity.steps.dbt.restricting import narrow
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.column_names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted

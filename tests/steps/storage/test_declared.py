@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.steps.tables.columns import outside_of, same_type, split, type_names
+from comity.steps.tables.column_checks import outside_of, same_type, split, type_names
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted

@@ -17,7 +17,7 @@ from comity.node.client import PermittedOutput, StartAnswer
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of, opened, translated
-from comity.steps.storage.duckdb.large import StoredTable
+from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.duckdb.versions import write_rows
 from comity.steps.storage.port import FileError, Slot

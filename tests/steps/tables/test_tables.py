@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, WithheldForm
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
-from comity.steps.tables.columns import with_empty_texts
+from comity.steps.tables.column_checks import with_empty_texts
 from comity.steps.tables.data_frames import in_one
 from comity.steps.tables.formats import Format, UnwritableError
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.owner_files import OWNER_ONLY, PUBLIC, read_file, write_file
+from comity.node.home.private_files import OWNER_ONLY, PUBLIC, read_file, write_file
 from comity.protocol.errors import ConfigError
 
 
@@ -51,7 +51,7 @@ def test_reading_is_bounded_and_waits_for_nobody(tmp_path: Path) -> None:
 DYING = """
 import os, signal, sys
 from pathlib import Path
-from comity.node.home import owner_files
+from comity.node.home import private_files
 
 path, calls = Path(sys.argv[1]), 0
 
@@ -72,7 +72,7 @@ for dies_at in range(1, 50):
             setattr(os, name, dying(getattr(os, name)))
         Path.replace = dying(Path.replace)
         Path.unlink = dying(Path.unlink)
-        owner_files.write_file(path, b"new" * 60_000)
+        private_files.write_file(path, b"new" * 60_000)
         os._exit(0)
     died = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) != 0
     data = path.read_bytes()

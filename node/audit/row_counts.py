@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from comity.node.audit.old_versions import OldVersions
+from comity.node.audit.out_of_date_versions import OldVersions
 from comity.node.audit.row_filter import Question
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of

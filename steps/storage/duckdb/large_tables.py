@@ -14,8 +14,8 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
+from comity.steps.storage.duckdb.attaching import use_all_cores
 from comity.steps.storage.duckdb.connection import Connection, asked
-from comity.steps.storage.duckdb.engines import use_all_cores
 from comity.steps.storage.duckdb.versions import LARGE, keep_types, table_of, write_rows
 from comity.steps.storage.port import FileError
 from comity.steps.tables.duckdb_types import quoted, reader_of

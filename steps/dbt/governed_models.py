@@ -20,9 +20,9 @@ from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.narrowing import Withheld, is_computed, narrow, require_supported
 from comity.steps.dbt.plan import BuiltModel, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
+from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
 from comity.steps.engines.statistics import clear_statistics

@@ -22,7 +22,7 @@ from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy, 
 from comity.node.coalition.table_terms import table_doubts
 from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.coalition.warnings import FileWarning, warning, warning_at, warnings_among
-from comity.node.home.owner_files import read_toml
+from comity.node.home.private_files import read_toml
 from comity.protocol.bodies.governance import Member, Policy, Taxonomy
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import SignedRecord
