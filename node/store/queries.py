@@ -14,7 +14,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict
 
 from comity.node.store import statements
 from comity.node.store.by_asset import FILED_KINDS, rows_of
@@ -42,7 +42,6 @@ from comity.node.store.rows import (
     log_of,
     record_of,
     record_values,
-    require_erasable,
     require_kind,
     round_slot,
     start_slot,
@@ -51,7 +50,6 @@ from comity.node.store.rows import (
     withheld_of,
 )
 from comity.node.store.statements import narrowed
-from comity.protocol.errors import StoreError
 from comity.protocol.writing.encoding import pack
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.kinds import KINDS, Log
@@ -93,8 +91,7 @@ class Store(Database):
     ) -> tuple[bytes, ...]:
         """Keep records, and return the ids of the new ones.
 
-        The first copy of a record stays unchanged. If its body is missing and was not erased here, the body is taken
-        from a later copy.
+        The first copy of a record stays unchanged. If its body is missing, it is taken from a later copy.
 
         `own` means that this node is the author. The record then gets the next index in this node's governance or
         execution log for the coalition. Indices begin at 0 and have no gaps. It also becomes a leaf, like the records
@@ -108,14 +105,14 @@ class Store(Database):
         held = self._run(statements.RECORD_ROW, id=record.id).fetchone()
         if held is None:
             return self._insert(record, own=own), True
-        row, own_index, erased, bodiless = held
+        row, own_index, bodiless = held
         if own and own_index is None:
             index = self._next_own_index(record)
             self._run(statements.SET_OWN_INDEX, own_index=index, row=row)
             if not is_logged(record, self.node_keys):
                 self._append(record)
-        if bodiless and not erased and record.body_bytes is not None:
-            self._run(statements.SET_BODY, body=record.body_bytes, erased=0, row=row)
+        if bodiless and record.body_bytes is not None:
+            self._run(statements.SET_BODY, body=record.body_bytes, row=row)
             self._file_by_asset(record, row)
         return row, False
 
@@ -241,26 +238,6 @@ class Store(Database):
     def places(self, kind: str, since: int, after: int) -> list[int]:
         """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
         return sorted(row[0] for row in self._rows(statements.PLACES, kind=kind, since=since, after=after))
-
-    def erase_body(self, record: bytes) -> bool:
-        """Erase the body of a record, durably and permanently. Returns whether there was a body.
-
-        Raises:
-            LocalProtocolError: records of its kind keep their body.
-        """
-        with self.batch(durable=True):
-            held = self._run(statements.RECORD, id=record).fetchone()
-            if held is None:
-                return False
-            require_erasable(record_of(held))
-            row, _, _, bodiless = self._run(statements.RECORD_ROW, id=record).fetchone()
-            for derived in rows_of(filed_of(record_of(held), row)):
-                self.forget(type(derived), *astuple(derived))
-            self._run(statements.SET_BODY, body=None, erased=1, row=row)
-            outermost = self._depth == 1
-        if outermost and not self._empty_log():
-            raise StoreError(f"store {self._path}: another program reads it, so the body is not gone yet")
-        return not bodiless
 
     def _empty_log(self) -> bool:
         """Empty the WAL, which has the pages with erased bytes. Returns False if another program still reads it."""

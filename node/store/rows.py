@@ -244,16 +244,6 @@ def require_kind(record: SignedRecord, kind: str) -> None:
         raise LocalProtocolError(f"a record of kind {record.header.kind} where {with_article(kind)} is kept")
 
 
-def require_erasable(record: SignedRecord) -> None:
-    """Check that the body of a record may be erased. Bodies that a quorum's state rests on are kept.
-
-    Raises:
-        LocalProtocolError: records of its kind keep their body.
-    """
-    if not record.kind.erasable:
-        raise LocalProtocolError(f"a record of kind {record.header.kind} keeps its body")
-
-
 def signature_bytes(record: SignedRecord) -> bytes:
     """The signatures of a record as a store keeps them."""
     return pack([[s.key, s.suite, s.value] for s in record.signatures])

@@ -28,7 +28,7 @@ LEAVES: Final = (
     "SELECT CAST(id AS BLOB) FROM leaves WHERE position >= :first AND position < :end ORDER BY position"
 )
 SET_OWN_INDEX: Final = "UPDATE records SET own_index = :own_index WHERE row = :row"
-SET_BODY: Final = "UPDATE records SET body = :body, erased = :erased WHERE row = :row"
+SET_BODY: Final = "UPDATE records SET body = :body WHERE row = :row"
 LAST_ROW: Final = "SELECT max(row) FROM records"
 LAST_ARRIVAL: Final = """
 SELECT max(arrival) FROM records WHERE coalition = :coalition AND arrival IS NOT NULL
@@ -38,7 +38,7 @@ SELECT max(own_index) FROM records WHERE coalition = :coalition AND log = :log A
 """
 
 RECORD: Final = "SELECT id, header, signatures, body FROM records WHERE id = :id"
-RECORD_ROW: Final = "SELECT row, own_index, erased, body IS NULL FROM records WHERE id = :id"
+RECORD_ROW: Final = "SELECT row, own_index, body IS NULL FROM records WHERE id = :id"
 IDS: Final = "SELECT id, kind FROM records WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit"
 OF_KIND: Final = """
 SELECT id, header, signatures, body FROM records

@@ -202,10 +202,6 @@ def _ids(name: str, metadata: Any) -> dict[str, str]:
     }
 
 
-def _titles(stage: Stage, permit: dict[str, Any]) -> str:
-    return ", ".join(stage.cast.titles[vote["member"]] for vote in permit["votes"])
-
-
 def pool(stage: Stage) -> None:
     """The institute's sensor asks for the pooling. The run is held until another organization approves."""
     cast, story = stage.cast, stage.story

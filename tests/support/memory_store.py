@@ -35,7 +35,6 @@ from comity.node.store.rows import (
     filed_of,
     is_logged,
     log_of,
-    require_erasable,
     require_kind,
     round_slot,
     signature_bytes,
@@ -68,7 +67,6 @@ class MemoryStore:
         self._ids: dict[int, bytes] = {}
         self._rows: dict[tuple[type, object], dict[TableRow, None]] = {}
         """By their form and their first field, the last saved at the end."""
-        self._erased: dict[bytes, bool] = {}
         self._about: dict[bytes, dict[bytes, None]] = {}
         self._kinds: dict[str, dict[bytes, None]] = {}
         self._feeds: dict[tuple[bytes, int], bytes] = {}
@@ -165,7 +163,7 @@ class MemoryStore:
             self._set(self._kinds.setdefault(record.header.kind, {}), record.id, None)
             if log == "governance":
                 self._set(self._feeds, (coalition, 1 + self._count("feed", coalition)), record.id)
-        elif held.body_bytes is None and record.id not in self._erased and record.body_bytes is not None:
+        elif held.body_bytes is None and record.body_bytes is not None:
             self._set(self._records, record.id, dataclasses.replace(held, body_bytes=record.body_bytes))
             self._file_by_asset(record)
         is_new_own = own and record.id not in self._logged
@@ -262,17 +260,8 @@ class MemoryStore:
         found = (self._places[each.id] for each in self.of_kind(kind, since=since, limit=len(self._records)))
         return sorted(place for place in found if place > after)
 
-    def erase_body(self, record: bytes) -> bool:
-        with self.batch(durable=True):
-            held = self._records.get(record)
-            if held is None:
-                return False
-            require_erasable(held)
-            for row in rows_of(filed_of(held, self._places[record])):
-                self.forget(type(row), *astuple(row))
-            self._set(self._erased, record, True)
-            self._set(self._records, record, dataclasses.replace(held, body_bytes=None))
-            return held.body_bytes is not None
+    def lose_body(self, record: bytes) -> None:
+        self._records[record] = dataclasses.replace(self._records[record], body_bytes=None)
 
     def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         with self._lock:

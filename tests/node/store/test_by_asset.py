@@ -93,10 +93,6 @@ def test_records_are_found_while_their_body_is_held(store: Store, work: Work) ->
     store.put(work.records)
     assert work.found_in(store) == work.all()
     assert store.asking(X, asset=B) == store.versions(X, B, 0, 9) == store.runs_asking(X, "") == []
-    for record in (work.intent, work.b):
-        store.erase_body(record.id)
-    store.put(work.records)
-    assert work.found_in(store) == NOTHING
 
 
 def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:

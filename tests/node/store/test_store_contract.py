@@ -109,25 +109,6 @@ def test_a_body_that_was_left_out_is_taken_from_a_later_copy(store: Store) -> No
     assert store.get([record.id]) == [record]
 
 
-def test_an_erased_body_never_comes_back(store: Store) -> None:
-    record = say("vote", "1", subject=[X])
-    store.put([record])
-    assert store.erase_body(record.id)
-    assert not store.erase_body(record.id)
-    store.put([record])
-    assert store.get([record.id]) == [without_body(record)]
-    assert store.about(X) == [without_body(record)]
-    assert not store.erase_body(X)
-
-
-def test_what_a_quorums_state_rests_on_is_not_erased(store: Store) -> None:
-    record = say("credential", "1")
-    store.put([record])
-    with pytest.raises(LocalProtocolError, match="keeps its body"):
-        store.erase_body(record.id)
-    assert store.get([record.id]) == [record]
-
-
 def test_ids_are_found_by_their_bounds(store: Store) -> None:
     records = sorted((say("vote", "1"), say("permit", "2"), say("credential", "3")), key=lambda r: r.id)
     store.put(records)

@@ -272,21 +272,6 @@ def test_a_store_that_others_can_read_is_refused(path: Path) -> None:
         Store(path)
 
 
-def test_an_erased_body_is_in_no_file(path: Path) -> None:
-    def found() -> list[str]:
-        return [file.name for file in path.parent.iterdir() if b"patient 4711" in file.read_bytes()]
-
-    store = Store(path)
-    record = say("intent", "patient 4711, " * 500)
-    store.put([record, say("vote")])
-    store.maintain()
-    assert found()
-    store.erase_body(record.id)
-    assert found() == []
-    store.close()
-    assert found() == []
-
-
 # Damage
 
 
@@ -517,11 +502,6 @@ class Both(RuleBasedStateMachine):
             call = {"vote": store.vote_once, "ask": store.ask_once}.get(record.header.kind)
             answers.append(call(X, t, record) if call else store.start_once(X, "a.example/b", "", t, record))
         assert answers[0] == answers[1]
-
-    @rule(record=said)
-    def erase(self, record: SignedRecord) -> None:
-        if record.kind.erasable:
-            assert self.sqlite.erase_body(record.id) == self.memory.erase_body(record.id)
 
     @rule()
     def open_again(self) -> None:

@@ -87,7 +87,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     }
     assert [page.judged for page in all_pages(core, policy_body(), START + 1)] == [0, 0]
     (evidence, *_) = core.store.of_kind("attestation")
-    core.store.erase_body(evidence.id)
+    core.store.lose_body(evidence.id)
     again = still(world, NORTH, core.store)
     pages = all_pages(again, policy_body())
     assert sum(page.judged for page in pages) == len(names)

@@ -256,7 +256,7 @@ async def test_without_an_erased_body_there_is_no_working(autojump_clock: object
         context = ContextForm("cpython-3.11", "linux", DIGEST, 3, DIGEST, 1)
         answer = await decided(north, world, "plain/a", context=context)
         (evidence,) = north.store.about(bytes.fromhex(answer.intent), "attestation")
-        assert north.store.erase_body(evidence.id)
+        north.store.lose_body(evidence.id)
         await north.stop()
         again = north.reborn()
         again.core.admit(world.common)
