@@ -117,7 +117,10 @@ def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[l
         if not neighbours:
             continue
         density = max(share_in_input(neighbours), 1 / len(neighbours))
-        return density <= DENSITY_MAX and density ** len(values) <= CHANCE_MAX
+        if density > DENSITY_MAX:
+            continue
+        if density ** len(values) <= CHANCE_MAX:
+            return True
     return False
 
 

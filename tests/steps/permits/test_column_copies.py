@@ -300,3 +300,8 @@ def test_addresses_as_names_of_columns_are_refused_without_a_value():
             compared(table)
         assert "@" not in str(refusal.value)
     assert not compared(pd.get_dummies(SOME.diagnosis))
+
+
+def test_dense_numbers_do_not_hide_the_dates_in_their_column():
+    mixed = column([*map(str, PEOPLE.id), *PEOPLE.born.dt.strftime("%Y-%m-%d")])
+    assert compared(mixed.sample(200, random_state=1), mixed) == {("x", "all")}
