@@ -43,7 +43,7 @@ from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 INPUTS_MAX: Final = 64
 """Versions that are looked up when a step has failed. A step that reads more mostly reads partitions of one asset."""
@@ -399,7 +399,7 @@ class Course:
         self.record_in_place(new, None)
         return new
 
-    def record_in_place(self, new: Sequence[NewVersion], restricted: Restricted | None) -> None:
+    def record_in_place(self, new: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
         """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
 
         Raises:

@@ -12,7 +12,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.storage.port import MeasuredVersion, Slot
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 
 class Output(ABC):
@@ -78,7 +78,7 @@ class KeptOutput(Output):
         restricted: what Comity has taken out.
     """
 
-    restricted: Restricted | None = None
+    restricted: RestrictedTable | None = None
 
     def apply(self) -> None:
         """Do nothing by default: the step has stored the data already, so they can only be checked."""

@@ -29,7 +29,7 @@ from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import OutputState
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
     from comity.steps.storage.exchange.partner_copies import CopyOutcome
 
 _FORMS_BYTES: Final = 1_048_576
@@ -56,7 +56,7 @@ class NewVersion:
     slot: Slot
     output: BegunOutput
     prepared: Any = None
-    restricted: Restricted | None = None
+    restricted: RestrictedTable | None = None
     declared: DeclaredColumns = NOTHING
     staged: Any = None
     measured: MeasuredVersion | None = None

@@ -25,7 +25,7 @@ from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 _WHOLE = PermittedOutput("", "", "execute", [], all_columns=True)
 """Stands for the permit of an asset that no policy covers."""
@@ -36,7 +36,7 @@ class PublishResult:
     """The content of each partition that was replaced, and what was withheld. Both are empty without a permit."""
 
     contents: Mapping[str, MeasuredVersion]
-    restricted: Restricted | None = None
+    restricted: RestrictedTable | None = None
 
 
 def require_publishable(

@@ -62,7 +62,7 @@ from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 Say: TypeAlias = Callable[[str], None]
 
@@ -499,7 +499,7 @@ def _table_in(path: Path) -> object:
     return None
 
 
-def _changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
+def _changes_of(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
     """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
     asset, gone = planned.asset, kept.columns_withheld
     undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]

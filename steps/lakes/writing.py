@@ -36,7 +36,7 @@ from comity.steps.permits.obligations import (
     limits,
     withheld_groups,
 )
-from comity.steps.permits.restriction import Restricted
+from comity.steps.permits.restriction import RestrictedTable
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
@@ -160,7 +160,7 @@ class LakeOutput:
                     )
                     raise unwritable("staged_values_not_permitted", said, column=name)
 
-    def fitted(self, value: Any, kept: Restricted | None) -> Any:
+    def fitted(self, value: Any, kept: RestrictedTable | None) -> Any:
         """The restricted value as the table takes it."""
         if kept is None or not limits(self._held.permitted) or kind_of_class(value.__class__) is None:
             return value

@@ -35,7 +35,7 @@ from comity.steps.permits.obligations import (
     replaces_class,
     withholds,
 )
-from comity.steps.permits.obligations import RestrictedTable as Restricted
+from comity.steps.permits.obligations import RestrictedTable as RestrictedTable
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.duckdb_types import marks_in
@@ -50,7 +50,7 @@ VALUES_MAX: Final = 10_000
 """Most values that the report of one obligation names. The report stays in the node's own store."""
 
 
-def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> Restricted:
+def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> RestrictedTable:
     """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
 
     The result is a table of Arrow. A large one comes in batches, if its value can give batches.
@@ -92,7 +92,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 
 
 @shows_no_value
-def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
+def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
     dropped = list[str]()
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
@@ -118,18 +118,20 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     groups = counted([table], obligations)
     table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
-    return Restricted(table, tuple(sorted(dropped + removed)), (*changing.withheld, *groups.withheld))
+    return RestrictedTable(table, tuple(sorted(dropped + removed)), (*changing.withheld, *groups.withheld))
 
 
 @shows_no_value
-def _restricted_in_class(value: object, permitted: PermittedOutput) -> Restricted:
+def _restricted_in_class(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Restrict a value and keep its class. Without obligations and withheld columns, it is returned as it is."""
     names = (columns_in(value) if permitted.columns else None) or []
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):
-        return Restricted(None, (), (), value)
+        return RestrictedTable(None, (), (), value)
     if not original_types.can_keep(type(value), permitted):
-        return Restricted(None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond))
+        return RestrictedTable(
+            None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond)
+        )
     whole, numbered = original_types.as_whole(value, permitted)
     kept = _restricted_whole(whole, numbered)
     return replace(kept, value=original_types.in_class_of(value, whole, kept.table, permitted))
@@ -139,7 +141,9 @@ def _is_ordered(column: Any) -> bool:
     return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
 
 
-def _restricted_in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
+def _restricted_in_batches(
+    tables: Iterable[Table], permitted: PermittedOutput, groups: Groups
+) -> RestrictedTable:
     """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
 
     The source may have changed since, so the kept rows are counted again. A small group raises after the last batch.
@@ -163,7 +167,7 @@ def _restricted_in_batches(tables: Iterable[Table], permitted: PermittedOutput, 
                 " before you return it",
             )
 
-    return Restricted(
+    return RestrictedTable(
         Batches(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
     )
 

@@ -21,7 +21,7 @@ from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.tables.formats import is_spark_frame
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
@@ -41,7 +41,7 @@ class ValueSummary:
         hashes: False if a frame of Spark is to go without a digest.
     """
 
-    restricted: Restricted | None = None
+    restricted: RestrictedTable | None = None
     names: Sequence[str] | None = None
     rows: int = 0
     had_data: bool = False

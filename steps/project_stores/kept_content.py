@@ -22,7 +22,7 @@ from comity.steps.tables.formats import FORMATS, is_batch_frame, is_spark, is_ta
 from comity.steps.tables.open_file import AnyPath, files_below
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 DATA: Final = "comity/data"
 """You set it as metadata of an asset whose function stores its own data, or returns a `comity.Query`: a `comity.Table`,
@@ -136,7 +136,9 @@ def _is_place(text: str) -> bool:
     return is_path or _URL.fullmatch(text) is not None
 
 
-def shaped(measurement: MeasuredVersion, value: object, restricted: Restricted | None) -> MeasuredVersion:
+def shaped(
+    measurement: MeasuredVersion, value: object, restricted: RestrictedTable | None
+) -> MeasuredVersion:
     """The content with the rows and columns of a table. The levels of a named index count as columns.
 
     If a value is no table and only leads to its data, this is `UNBOUND`.

@@ -27,7 +27,7 @@ from comity.steps.tables.formats import is_batch_frame, unwritable
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class PermittedFrame:
     """
 
     frame: Any
-    restricted: Restricted
+    restricted: RestrictedTable
     rows: int | None = None
     distinct: Mapping[str, int] = field(default_factory=dict[str, int])
 

@@ -10,7 +10,7 @@ from typing import Any, Final, get_args
 import typer
 
 from comity.attestation.bundles.offline import OnProgress
-from comity.attestation.bundles.roots import Roots, fingerprint, roots_at
+from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
 from comity.node.audit.checking import CheckedReport, check
 from comity.node.audit.continuity import check_after, earlier_report
@@ -209,9 +209,8 @@ def roots_with(digits: str, folder: Path, roots: Roots) -> Roots:
     wanted = "".join(digits.split()).lower()
     if fingerprint(roots).hex().startswith(wanted):
         return roots
-    epochs = [epoch.record for epoch in verified_bundle(folder, PROOF, roots).epochs]
-    for number in range(len(epochs)):
-        earlier = roots_at(epochs, number)
+    for number, epoch in enumerate(verified_bundle(folder, PROOF, roots).epochs):
+        earlier = Roots(roots.coalition, number, epoch.id, epoch.body.coalition_name, epoch.body.started)
         if fingerprint(earlier).hex().startswith(wanted):
             return earlier
     return roots

@@ -66,7 +66,7 @@ from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
-    from comity.steps.permits.restriction import Restricted
+    from comity.steps.permits.restriction import RestrictedTable
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
 
@@ -88,7 +88,7 @@ class PreparedFile:
     adopted: bool = False
     beyond: UnwritableError | None = None
     parts: WriteContent | None = None
-    restricted: Restricted | None = None
+    restricted: RestrictedTable | None = None
     sealed: tuple[Heading, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
 

@@ -20,7 +20,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.steps.course import versions
-from comity.steps.permits.restriction import Restricted
+from comity.steps.permits.restriction import RestrictedTable
 from comity.steps.project_stores import kept_content
 from comity.steps.project_stores.kept_content import declared_content, leads_elsewhere
 from dagster_runs import failure, materialize, materialized, run_beside
@@ -178,7 +178,9 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     assert kept() == [(None, None, 5), (None, None, 6)]
     # A step lasts as long as its run, and must not hold its table.
     gc.collect()
-    assert not [each for each in gc.get_objects() if isinstance(each, Restricted) and each.table is not None]
+    assert not [
+        each for each in gc.get_objects() if isinstance(each, RestrictedTable) and each.table is not None
+    ]
     # In another order, the same columns arrive under their names.
     assert run("time", "day", "inst", decide=execute).success
     assert [row[0] for row in kept()] == [901, 902]

@@ -272,6 +272,19 @@ def test_a_store_that_others_can_read_is_refused(path: Path) -> None:
         Store(path)
 
 
+def test_forgotten_values_are_in_no_file(path: Path) -> None:
+    def is_on_disk() -> bool:
+        return any(b"patient 4711" in file.read_bytes() for file in path.parent.iterdir())
+
+    store = Store(path)
+    store.save_withheld([Withheld(X, "a.example/b", "o", "c", 1, ("patient 4711",) * 500)])
+    store.maintain()
+    assert is_on_disk()
+    store.forget_withheld(2_000)
+    assert not is_on_disk()
+    store.close()
+
+
 # Damage
 
 
