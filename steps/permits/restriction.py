@@ -35,7 +35,7 @@ from comity.steps.permits.obligations import (
     replaces_class,
     withholds,
 )
-from comity.steps.permits.obligations import RestrictedTable as RestrictedTable
+from comity.steps.permits.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.duckdb_types import marks_in

@@ -441,7 +441,7 @@ class PostgreSQL(Engine):
             self.run(statement)
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
-        if staged[0] == "(":
+        if staged[0] == "(" and not where:
             self._replace_directly(self.named(name), ", ".join(map(self.quote, columns)), staged)
             return
         table, types, values = (
