@@ -125,15 +125,15 @@ class KeyDirectory:
 
 
 def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False) -> AnyRecord:
-    """Verify a record of any kind but an epoch under the keys of a directory.
+    """Verify any record but an epoch, under a key of the directory or of the certificate that a ballot record encloses.
 
     Args:
         verified_before: whether an earlier process of the same node verified exactly these bytes. Signatures, names
             and proofs are not verified again then.
 
     Raises:
-        VerificationError: `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`, `key_inadmissible`,
-            `name_wrong`, `proof_wrong`.
+        VerificationError: `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`, `proof_wrong`,
+            `key_inadmissible` (the key in a certificate or credential), `name_wrong` (the name of an owner policy).
         DecodeError: the body does not have the form of its kind.
     """
     header = record.header

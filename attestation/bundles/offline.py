@@ -124,15 +124,16 @@ def _ignore_progress(stage: str, done: int, total: int) -> None:
 def verify_bundle(
     data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: OnProgress = _ignore_progress
 ) -> Report:
-    """Verify a bundle under roots.
+    """Verify a bundle under trusted roots. It must hold exactly the records that its targets depend on.
 
     Args:
-        engines: the engines that can judge again. If another engine cast one of the votes, the level is `signed`.
+        engines: the engines that can judge again. Only a vote by another engine lowers the level to `signed`.
         progress: called as the verification goes on, for display only.
 
     Raises:
         DecodeError: the data is not a bundle.
-        VerificationError: the verification failed. The error names the record and the reason.
+        VerificationError: a record is missing, surplus or invalid, two versions share a generation of a partition, or
+            a known engine does not reproduce a vote. The error names the record and the reason.
     """
     bundle = decode_bundle(data)
     epochs = _pinned_epochs(bundle, roots)
@@ -140,15 +141,16 @@ def verify_bundle(
     holdings = _verify_records(bundle, epochs.values())
     records = _closure(bundle, holdings, epochs)
     _require_rules(records, epochs)
-    carrying = _ids_to_check(bundle.targets, records)
+    # The targets, and the votes, permits, starts and inputs behind them. Another record's flaw may explain a refusal.
+    must_be_valid = _ids_to_check(bundle.targets, records)
     certificates = Certificates(records)
-    for done, record_id in enumerate(sorted(carrying)):
-        progress("checking rules", done, len(carrying))
+    for done, record_id in enumerate(sorted(must_be_valid)):
+        progress("checking rules", done, len(must_be_valid))
         _check_record(records[record_id], records, epochs, certificates)
-    _check_slots(records, carrying)
-    rejudged, why_not_rejudged = _rejudge(records, carrying, holdings, epochs, engines, progress)
+    _check_slots(records, must_be_valid)
+    rejudged, why_not_rejudged = _rejudge(records, must_be_valid, holdings, epochs, engines, progress)
     code = {} if why_not_rejudged else _code_behind(bundle.targets, records, holdings, epochs)
-    versions = only(Actuation, map(records.get, sorted(carrying)))
+    versions = only(Actuation, map(records.get, sorted(must_be_valid)))
     vouched = [] if why_not_rejudged else _vouchings_of(versions, records, holdings)
     return Report(
         level="signed" if why_not_rejudged else "re-judged",
@@ -161,7 +163,7 @@ def verify_bundle(
         targets=tuple(
             _describe(records[target], records, epochs) | code.get(target, {}) for target in bundle.targets
         ),
-        notes=tuple(_late_permit_notes((records[record_id].body for record_id in carrying), epochs)),
+        notes=tuple(_late_permit_notes((records[record_id].body for record_id in must_be_valid), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
         crossed_into=tuple(sorted(_crossed_into(versions, records, vouched))),
         vouched=tuple(vouching for _, vouching in vouched),
@@ -254,7 +256,7 @@ def _crossed_into(
     records: Mapping[bytes, AnyRecord],
     vouched: Iterable[tuple[bytes, VouchedOrigins]],
 ) -> set[str]:
-    """The assets of these versions that have a crossing without a voucher."""
+    """The assets of these versions that are made from another coalition's data without a voucher."""
     outputs = {(version.body.intent, version.body.asset) for version in versions}
     vouched_origins: dict[tuple[bytes, str], set[bytes]] = {}
     for intent_id, vouching in vouched:
@@ -282,14 +284,14 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
             yield MembersChanged(after.number, after.body.started, joined, left, rekeyed)
 
 
-def _late_permit_notes(carrying: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
-    """Notes on permits of an epoch from after the next epoch was drafted.
+def _late_permit_notes(bodies: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
+    """Notes on permits that were given more than `LEASE_S` after the next epoch was drafted.
 
     Either the members signed the next epoch slowly, or somebody used old keys.
     """
     numbered = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
-    for body in carrying:
+    for body in bodies:
         if isinstance(body, Permit):
             after = epochs[body.epoch].number + 1
             if is_superseded(body, numbered.get(after)):
@@ -378,14 +380,14 @@ def _ids_to_check(targets: Iterable[bytes], records: dict[bytes, AnyRecord]) -> 
     Records that an ask relied on, or that a vote counted against it, may be invalid. This can be the reason why a
     target is a refusal.
     """
-    carrying: set[bytes] = set()
+    must_be_valid: set[bytes] = set()
     pending = list(targets)
     while pending:
         record_id = pending.pop()
-        if record_id not in carrying:
-            carrying.add(record_id)
+        if record_id not in must_be_valid:
+            must_be_valid.add(record_id)
             pending += _rests_on(records[record_id], records)
-    return frozenset(carrying)
+    return frozenset(must_be_valid)
 
 
 def _rests_on(record: AnyRecord, records: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
@@ -469,10 +471,10 @@ def _check_actuation(
             raise VerificationError("input_not_promoted", "names an input that is none", record.id)
 
 
-def _check_slots(records: dict[bytes, AnyRecord], carrying: frozenset[bytes]) -> None:
+def _check_slots(records: dict[bytes, AnyRecord], must_be_valid: frozenset[bytes]) -> None:
     """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
     slots: dict[Slot, bytes] = {}
-    for record_id in sorted(carrying):
+    for record_id in sorted(must_be_valid):
         slot = slot_of(records[record_id])
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
             raise VerificationError("slot_twice", f"as record {slots[slot].hex()[:16]}", record_id)
@@ -480,7 +482,7 @@ def _check_slots(records: dict[bytes, AnyRecord], carrying: frozenset[bytes]) ->
 
 def _rejudge(
     records: dict[bytes, AnyRecord],
-    carrying: frozenset[bytes],
+    must_be_valid: frozenset[bytes],
     holdings: Holdings,
     epochs: dict[bytes, EpochState],
     engines: Mapping[bytes, Edition],
@@ -493,7 +495,7 @@ def _rejudge(
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     judged: _JudgedCases = {}
     count = 0
-    votes = only(Vote, map(records.get, sorted(carrying)))
+    votes = only(Vote, map(records.get, sorted(must_be_valid)))
     for vote in votes:
         progress("judging votes again", count, len(votes))
         engine = vote.body.engine

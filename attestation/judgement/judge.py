@@ -1,10 +1,10 @@
 """The judgement of an ask: a pure function of epoch, ask, evidence and the adverse records held.
 
 An ask is judged once on its own and, if adverse records count, a second time with them. The vote is the meet of both
-judgements. The invariants of the protocol come first, and no bundle can switch them off. The bundles of the epoch and
-the rules of the owners follow. All outcomes are combined by the meet (law 6).
+judgements: it allows only what both allow. The invariants of the protocol come first, and no policy can switch them
+off. The epoch's policies (`bundles`) and the rules of the owners follow. All outcomes are combined by the meet.
 
-Spec: docs/spec/judgement.md, whose numbered steps the functions follow.
+Spec: docs/spec/judgement.md section 3, which lists the steps in order.
 """
 
 from __future__ import annotations
@@ -218,7 +218,7 @@ def _judge_once(case: Case, adverse: AdverseEffects) -> tuple[ClassWorking, ...]
 
 
 def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
-    """Steps 1 to 4: the ask, the credential, the requester, the evidence, the approvals."""
+    """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count."""
     governance, intent, t = case.governance, case.intent, case.ask.body.t
     struck = adverse.struck
     records = {**case.relied, **adverse.added}
@@ -282,7 +282,7 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
 def _statements_by_digest(
     case: Case, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[SignedStatement]]:
-    """Step 4: the statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
+    """The statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
     if case.governance.edition < Edition.FOURTH:
         return {}
     by_digest: dict[bytes | None, list[SignedStatement]] = {}
@@ -296,7 +296,7 @@ def _statements_by_digest(
 def _code_facts(
     facts: _CaseFacts, group: ItemClass, sources: Iterable[Source]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
-    """Step 7: the facts about the code of a class, and the ids of the statements that they follow from."""
+    """The facts about the code of a class, and the ids of the statements that they follow from."""
     case, intent = facts.case, facts.case.intent
     if case.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
@@ -308,7 +308,7 @@ def _code_facts(
 
 
 def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
-    """Step 1: intent and ask belong together, are in force, and are of this coalition."""
+    """Refuse unless intent and ask belong together, are in force, and are of this coalition."""
     intent, ask, epoch = case.intent, case.ask, case.governance.epoch
     t = ask.body.t
     findings: list[Finding] = []
@@ -340,7 +340,7 @@ def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
 def _judge_class(
     facts: _CaseFacts, index: int, group: ItemClass, outputs: list[Parent]
 ) -> ClassWorking | Fault:
-    """Steps 5 to 9 for one class of items. Appends its output to `outputs`, which has those of the earlier classes."""
+    """Judge one class of items, and append its output to `outputs`. The strictest finding or policy decides."""
     case, governance = facts.case, facts.case.governance
     intent, t = case.intent, case.ask.body.t
     findings = Findings(list(facts.findings))
@@ -354,6 +354,8 @@ def _judge_class(
     findings.extend(_extract_findings(governance.edition, read_assets))
     sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group, facts.vouchers))
     unvouched = facts.vouchers.lacking(group, sources)
+    # Data stay in their preview (realm), and reach a lower trust tier (slope) only if their owners allow it.
+    # Both checks take data from other coalitions as the writer states them, whatever a voucher says.
     read_sources: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read_sources))
     transitions = transitions_for(group.asset, intent.body.purpose, facts.relied, governance.epoch, t)
@@ -378,18 +380,20 @@ def _judge_class(
         code=code,
         vouched=not unvouched,
     )
+    # Without a valid credential chain, a finding already stops the class, and no policy is evaluated.
     evaluations = bundle_outcomes(request) if facts.chain is not None else ()
     if isinstance(evaluations, Fault):
         return evaluations
     findings.extend(_weight_findings(facts, weight))
     outcome = _outcome(facts, findings, evaluations, unvouched, group)
     outcome, state = _with_column_classes(facts, request, outcome, _state(facts, request, owners, weight))
-    marked = any(source.marked for source in sources)
-    outputs.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), marked))
+    is_tainted = any(source.marked for source in sources)
+    outputs.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), is_tainted))
     judgement = ClassJudgement(
         outcome=outcome,
         weight=weight,
         state=state,
+        # A permit needs the votes of these owners. Owners that were never members are heard in their own coalition.
         live=heard_here(governance, live_owners(sources, facts.policies, t))[:OWNERS_MAX],
     )
     return ClassWorking(
@@ -411,7 +415,7 @@ def _slope_findings(
     read_sources: tuple[Source, ...],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> Iterator[Finding]:
-    """Step 6: data flow to a lower tier only if their owners allow it, or a dry run supposes so."""
+    """Defer a flow of data to a lower trust tier, unless their owners allow it, or a dry run supposes so."""
     for finding in slope_findings(facts.appraisal.tier, group.asset, read_sources, transitions):
         is_supposed = any(need.parameters.get("member") in facts.case.granted.trust for need in finding.needs)
         if not is_supposed:
@@ -436,7 +440,7 @@ def _outcome(
     unvouched: list[Finding],
     group: ItemClass,
 ) -> Outcome:
-    """Step 8: the meet of all findings and of all evaluations."""
+    """The outcome that allows only what every finding and every policy allows."""
     full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
     for working in evaluations:
@@ -452,7 +456,7 @@ def _outcome(
 def _with_column_classes(
     facts: _CaseFacts, request: BundleRequest, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Step 9: add the classes of the columns to the state. Lower the outcome if the state cannot carry them."""
+    """Add the classes that the columns have or inherit to the state. Lower the outcome if they do not fit."""
     case, group = facts.case, request.group
     classes, problem = recorded(case, group, request.followed, outcome)
     if facts.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
@@ -467,7 +471,7 @@ def _with_column_classes(
 
 
 def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Iterator[Finding]:
-    """Step 6: refuse or defer an output if one of its parents is refused or deferred.
+    """Refuse or defer an output if one of its parents is refused or deferred.
 
     A parent is an output of the same intent that this output is made from. It has to come earlier in the intent.
     """
@@ -519,7 +523,7 @@ def _compact(working: ClassWorking) -> ClassWorking:
 
 
 def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Finding]:
-    """Step 5: only the writer makes an asset, each slot once, within the bounds of its credential."""
+    """Check that only the writer makes an asset, each partition once, within the bounds of its credential."""
     case = facts.case
     intent = case.intent
     findings = list(crossing_findings(case, group))
@@ -552,7 +556,7 @@ def _asset_rules(case: Case, asset: str) -> list[AssetRule]:
 
 
 def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list[Finding]]:
-    """Step 6: the usable inputs of a class, and the findings about all its inputs.
+    """The usable inputs of a class, and the findings about all its inputs.
 
     One judgement covers all items of a class. So if one item has inputs of its own, every item must have some, with
     the same set of governance states.
@@ -616,7 +620,7 @@ def _content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterato
 
 
 def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support, ...]]:
-    """Step 7: the weight of the intent, and the supports that make it up."""
+    """How well authority, evidence and other members back the intent (its weight), and each contribution."""
     if facts.chain is None:
         return 0, ()
     subjects = frozenset({facts.case.intent.id, *(source.actuation.id for source in inputs)})
@@ -642,7 +646,7 @@ def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support,
 
 
 def _input_checks(facts: _CaseFacts, inputs: list[Input]) -> frozenset[str]:
-    """Step 7: the checks that the inputs passed. Only authors that could also report a failure are heard."""
+    """The checks that the inputs passed. Only authors that could also report a failure count."""
     governance, t = facts.case.governance, facts.case.ask.body.t
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
     passed = (record for record in facts.relied.values() if record.header.outcome == "passed")
@@ -661,7 +665,7 @@ def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
 
 
 def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
-    """Step 8: defer an intent whose weight is below the highest minimum of the policies."""
+    """Defer an intent whose weight is below the highest minimum of the policies."""
     if facts.case.granted.weight:
         return []
     weight_min = max((bundle.policy.weight_min for bundle in facts.case.governance.bundles), default=0)
@@ -674,7 +678,7 @@ def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
 def _state(
     facts: _CaseFacts, request: BundleRequest, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
-    """Step 9: the governance state of the output."""
+    """The governance state of the output."""
     intent = facts.case.intent
     # A replacement that is done says nothing about the data that are made from it.
     not_inherited = REPLACEMENTS if facts.case.governance.edition >= Edition.THIRD else ()

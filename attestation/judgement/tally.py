@@ -333,9 +333,9 @@ def _claim(
     if not claims:
         return None
     live_owners = {owner for claim in claims for owner in claim.live} - silent
-    carrying = _fewest_votes(votes, live_owners, quorum, discounted)
-    expires = min(vote.body.expires for vote in carrying)
-    return PermittedByQuorum(tuple(claims), tuple(sorted(carrying, key=lambda vote: vote.id)), expires)
+    chosen_votes = _fewest_votes(votes, live_owners, quorum, discounted)
+    expires = min(vote.body.expires for vote in chosen_votes)
+    return PermittedByQuorum(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
 
 
 def _fewest_votes(
@@ -434,7 +434,10 @@ def permit_problem(
     records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
-    """Why a permit's certificate does not carry its claim, or None (docs/spec/decision.md section 5.4)."""
+    """Why a permit's votes do not justify it, or None (docs/spec/decision.md section 5.4).
+
+    Each vote must support every claim and last as long as the permit. A quorum and all live owners must have voted.
+    """
     body = permit.body
     if body.intent != intent.id or permit.member != intent.member:
         return refuse("permit_foreign", id=short(permit.id))
@@ -509,7 +512,7 @@ def refusal_problem(
     records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
-    """Why a refusal's certificate does not carry it, or None."""
+    """Why a refusal's votes do not justify it, or None. It needs a quorum, and each vote must refuse every class."""
     body = refusal.body
     if body.intent != intent.id or body.scope != epoch.coalition or body.epoch != epoch.id:
         return refuse("refusal_foreign", id=short(refusal.id))

@@ -355,8 +355,9 @@ class Holdings:
         """Verify and hold records, and then the parked records that waited for them.
 
         Args:
-            source: the sender of the records. Parked records are limited for each source.
-            examined: whether an earlier process has admitted these records, and so compiled their rules.
+            source: the sender of the records. If a source has too many parked records, its oldest are dropped.
+            examined: skip the checks that the epoch's engines can read a record, and that binding rules compile.
+                An earlier process has made them. They are also skipped for records that this call unparks.
             verified_before: as in `verify`.
         """
         admitted: list[AnyRecord] = []
@@ -432,10 +433,9 @@ class Holdings:
             self._hold(verified)
 
     def _must_compile_rules(self, record: AnyRecord) -> bool:
-        """Whether the rules of a record have to compile now: the rules of owners, and of bundles that an epoch names.
+        """Whether the rules of a record have to compile now: the rules of owners, and of policies that an epoch names.
 
-        Any member can publish bundles. A bundle that no epoch names binds nobody. It is compiled when an epoch names
-        it.
+        Any member can publish a policy. It binds nobody, and is not compiled, until an epoch names it.
         """
         if not self._examines:
             return False

@@ -202,7 +202,7 @@ class Voter:
     def _case_or_decline(self, ask: VerifiedRecord[Ask]) -> Case | Decline:
         """The case: all records that the ask names, and the adverse records that are held against them.
 
-        If a record is missing or unreadable, the answer is to decline.
+        The voter declines if a record is missing or unreadable, the ask is of another epoch, or the epoch is changing.
         """
         governance = self._holdings.governance()
         if governance is None:
@@ -224,7 +224,7 @@ class Voter:
             return Decline(ask.id, "epoch_other", f"epoch {epoch.number} begins after t")
         intent = self._holdings.get(ask.body.intent)
         relied, lacking = relied_on(ask.body, intent, self._holdings.get)
-        # Anyone who judges again needs the credentials of the intents, too: if one was taken back, an input is marked.
+        # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
         credentials = credentials_of(relied.values())
         missing_credentials = (
             record_id for record_id in credentials if self._holdings.get(record_id) is None
@@ -232,6 +232,7 @@ class Voter:
         missing_intent = () if intent is not None else (ask.body.intent,)
         missing = tuple(dict.fromkeys((*missing_intent, *lacking, *missing_credentials)))
         if intent is None or missing:
+            # With `lineage`, the ask also relies on its inputs' records without listing them, so more may be missing.
             ids_max = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
             return Decline(ask.id, "records_missing", f"{len(missing)} records", missing[:ids_max])
         if not is_a(intent, Intent):

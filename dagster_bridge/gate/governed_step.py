@@ -357,9 +357,11 @@ class GovernedStep(Course):
         self.dbt = dbt_models(context, keys, self.tables)
         in_engines = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
         outside_engines = [(name, key) for name, key in op_outputs if key not in in_engines]
+        # An asset that names a column of data subjects is refused if Comity will not see its rows.
         require_tables(context, outside_engines, self.answer)
         if self.dbt is not None:
             starting = self._permitted_models(context, keys)
+            # If the permit relies on the code's authors or reviews, the source files must not change.
             self.dbt.plan(starting, self.form.sources if self.answer.holds_sources else None)
         else:
             starting = self._prepare_stores(context, in_engines)
@@ -369,19 +371,20 @@ class GovernedStep(Course):
             # Nothing may start. This raises the refusal of the first partition, if the permit does not allow it.
             self.permitted(name_in(context, keys[0]), partitions_of(context, keys[0])[0])
         if self.answer.sealed:
+            # Some outputs must be encrypted. A store cannot do that if the function may write the data elsewhere.
             elsewhere = self._perhaps_in_declared_place(context)
             self.sealable = {asset for asset in self.sealable if asset.partition("/")[2] not in elsewhere}
         if self.tables.is_trial:
-            # Under a local node, a folder of the node takes the place of every store.
+            # In a trial, a folder of the node replaces every store. So only Comity could copy an output to partners.
             self.copied_from |= {output.asset for output in starting}
-        # The ops of a graph are steps with one intent, and may run in separate processes.
-        goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
-        has_read = any(self.verifies(step_input.asset) for step_input in self.form.inputs)
-        self.start(starting, has_read=has_read, goes_on=goes_on)
+        # The ops of a graph share one intent, so an earlier op may have recorded the start, in another process.
+        may_reuse_start = context.node_handle.parent is not None and context.previous_attempt_count == 0
+        has_verified_inputs = any(self.verifies(step_input.asset) for step_input in self.form.inputs)
+        self.start(starting, has_read=has_verified_inputs, goes_on=may_reuse_start)
         if not op_outputs and self.has_sealed:
             # Fetch the key now: the permit may end before the op does.
             self.own_key()
-        # Old rows are compared with keys and lists, which the node gives at the start.
+        # Checking a lake table's old rows needs the pseudonym keys and filter lists, which the node gives at the start.
         in_stores = outside_engines if self.dbt is None else []
         self.lakes = {
             key: lake_outputs(self, context, name, self.under_permit(context, key)) for name, key in in_stores
@@ -452,7 +455,7 @@ class GovernedStep(Course):
             if stays_in_engine:
                 self.tables.before_work(context, key, under_permit, has_query=making == "query")
             else:
-                # The function may return a data frame, so this look refuses nothing. It finds the old rows.
+                # The function may return a data frame, so this call refuses nothing. It finds the table's old rows.
                 with suppress(StepError):
                     self.tables.before_work(context, key, under_permit, has_query=False)
         return {key for key, making in makings.items() if making != "unknown"}

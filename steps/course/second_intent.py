@@ -58,7 +58,10 @@ def asked_again(
     unrecorded: Mapping[tuple[str, str], PermittedOutput],
     wait_max_s: float,
 ) -> StepAnswer:
-    """Get the permit of a second intent. For the `unrecorded` outputs it may allow no more than the first permit.
+    """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
+
+    The work began under the first permit. So the second must keep its outputs, folder (`kept_in`) and execution mode
+    (`way`), allow no further column, and drop no obligation.
 
     Raises:
         StepError: there is no such permit. The error names the copies.

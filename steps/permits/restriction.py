@@ -56,7 +56,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
     The result is a table of Arrow. A large one comes in batches, if its value can give batches.
 
     Args:
-        keeps_class: for a store of the project, which needs `RestrictedTable.value`. Plain rows count as a table, too.
+        keeps_class: give `RestrictedTable.value` the Python class of `value`. Plain rows then count as a table, too.
 
     Raises:
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
@@ -71,24 +71,25 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         return _restricted_whole(value, permitted)
     first, rest = begun(source.read(None))
     if rest is None:
-        # A query would run again if it were asked again.
-        lazy = is_query(value) or not source.again
-        return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
+        # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
+        reads_once = is_query(value) or not source.again
+        return _restricted_whole(pa.concat_tables(first) if reads_once and first else value, permitted)
     obligations = groups_for(first[0].column_names, permitted)
-    changing = BatchMasker(permitted, first[0].column_names, obligations)
+    masker = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obliged in obligations for name in obliged.columns}
-    counting = sorted(group_columns | {condition.column for condition in changing.conditions})
+    columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     has_ordered_column = any(map(_is_ordered, first[0].schema))
-    if has_ordered_column or (counting and not source.again):
+    if has_ordered_column or (columns_to_count and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
-    if not counting:
-        return _restricted_in_batches(map(changing, chain(first, rest)), permitted, Groups([]))
+    if not columns_to_count:
+        return _restricted_in_batches(map(masker, chain(first, rest)), permitted, Groups([]))
     require_columns(first[0].column_names, obligations)
     del first, rest
-    groups = counted(map(changing, source.read(counting)), obligations)
-    groups.withheld[:0] = changing.withheld
-    return _restricted_in_batches(map(changing, source.read(None)), permitted, groups)
+    # The result reports the rows that filters, then group minimums, remove. Only this first pass counts for the report.
+    groups = counted(map(masker, source.read(columns_to_count)), obligations)
+    groups.withheld[:0] = masker.withheld
+    return _restricted_in_batches(map(masker, source.read(None)), permitted, groups)
 
 
 @shows_no_value
@@ -113,17 +114,17 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
     table = arrow_table(value)
     obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
-    changing = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
-    table = changing(table)
+    masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
+    table = masker(table)
     groups = counted([table], obligations)
     table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
-    return RestrictedTable(table, tuple(sorted(dropped + removed)), (*changing.withheld, *groups.withheld))
+    return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
 
 
 @shows_no_value
 def _restricted_in_class(value: object, permitted: PermittedOutput) -> RestrictedTable:
-    """Restrict a value and keep its class. Without obligations and withheld columns, it is returned as it is."""
+    """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
     names = (columns_in(value) if permitted.columns else None) or []
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):

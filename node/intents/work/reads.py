@@ -29,8 +29,11 @@ from comity.protocol.writing.verified import VerifiedRecord
 def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
     """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
 
+    The node keeps the sidecar's valid records. A step reads the version of its decision; other readers get the newest.
+    An asset check without an intent may also read a version whose check has failed.
+
     Raises:
-        Refused: the form is malformed. That the bytes are not admitted is an answer, not an error.
+        Refused: the form is malformed, or a needed coalition is unavailable (`OUT`), so the run has to wait.
     """
     asset = asset_id(core, form.asset)
     digest = id_in_form(form.digest, "digest")
@@ -49,10 +52,10 @@ def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
     versions.sort(key=lambda version: version[0].is_alone)
     try:
         cleared = clear(Request("check" if form.to_check and not form.intent else "read", core, versions))
-    except NotCleared as unmet:
-        if unmet.code == OUT:
+    except NotCleared as exc:
+        if exc.code == OUT:
             raise
-        return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[unmet.unmet[0].cause])
+        return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
     answers = list(_verify_bytes(cleared, form, digest, sidecar_version))
     if refusal := next((answer for answer in answers if not answer.admitted), None):
         return refusal
