@@ -24,7 +24,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import own_heads
 from comity.node.core.peer_requests import answer_peer
 from comity.node.core.service import PULL_TIMEOUT_S, Service
-from comity.node.core.vouching import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
+from comity.node.core.voucher_state import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
 from comity.node.intents.work.vouchers import voucher_request
 from comity.node.messages.terms import cause_form
 from comity.node.store.rows import DAY_S

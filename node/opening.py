@@ -29,10 +29,10 @@ from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.private_files import write_file
-from comity.node.home.restores import follow_restores, read_restores, renewing
+from comity.node.home.restore_note import follow_restores, read_restores, renewing
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.intents.work import keys, vouchers
-from comity.node.maintenance.audit_mode import SignedAuditMode
+from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_set_back import is_set_back, note_set_back
 from comity.node.maintenance.kept_proposals import resume_proposals
 from comity.node.store.notes import Loss

@@ -36,7 +36,7 @@ from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import PeerTracker
 from comity.node.core.service import Service
 from comity.node.core.witnessing import WitnessTask
-from comity.node.core.worker import LANE, Worker
+from comity.node.core.worker_thread import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
 from comity.node.maintenance.coalition_store_repair import repair_twins
@@ -545,7 +545,7 @@ class _Node:
     @cached_property
     def page(self) -> Page:
         """The web page for people. It exists even if the settings turn the page off."""
-        from comity.node.home.login_provider import Provider
+        from comity.node.home.oidc_client import Provider
         from comity.node.page.app import Page
         from comity.node.page.sessions import Sessions
 

@@ -13,11 +13,11 @@ from comity.node.coalition.covered_asset_notes import reach_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import write_control
 from comity.node.home.home import Home
-from comity.node.maintenance.audit_mode import follow_audit_mode, why_unable
-from comity.node.maintenance.pruning import Plan, carry_out
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_unable
+from comity.node.maintenance.pruning_plan import Plan, carry_out
 from comity.node.opening import HomeContents, open_core, open_cores, read_home_contents
-from comity.node.store.pruning import PrunedStore
 from comity.node.store.queries import Store
+from comity.node.store.record_removal import PrunedStore
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.errors import ConfigError
 

@@ -19,10 +19,10 @@ from comity.node.coalition.node_addresses import joined_addresses, state_address
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
-from comity.node.intents.runs.audit_mode import note_alive
-from comity.node.intents.runs.holding_runs import withdraw_overtaken
+from comity.node.intents.runs.audit_mode_counting import note_alive
+from comity.node.intents.runs.held_run_updates import withdraw_overtaken
 from comity.node.intents.work.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
-from comity.node.maintenance.audit_mode import follow_audit_mode
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.maintenance.home_coalition import GovernanceRecords, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
 from comity.node.opening import HomeContents, note_reach

@@ -32,7 +32,7 @@ from comity.dagster_bridge.dagster_facts.instance import (
 from comity.dagster_bridge.gate.failures import INTENT, NEEDS
 from comity.dagster_bridge.launch.decision import Decision, StepDecision
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
-from comity.dagster_bridge.launch.report import (
+from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
     HELD,
     HELD_SINCE_TAG,

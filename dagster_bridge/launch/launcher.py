@@ -39,7 +39,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import configuration_of, con
 from comity.dagster_bridge.gate.failures import OUTCOME
 from comity.dagster_bridge.launch.decision import PROCEED, Decision, decide, held, refused
 from comity.dagster_bridge.launch.narrowing import create_parts, parts_of
-from comity.dagster_bridge.launch.report import (
+from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
     HELD_SINCE_TAG,
     HOLD_TAG,

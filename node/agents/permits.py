@@ -29,9 +29,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.service import Service
 from comity.node.facts.agents import requests_of
-from comity.node.facts.answers import PERMITTED, UNSETTLED
 from comity.node.facts.assets import asset_id
 from comity.node.facts.sealing import inputs_permitted
+from comity.node.facts.step_answers import PERMITTED, UNSETTLED
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.drafting import shares
 from comity.node.intents.drafting.credentials_and_tickets import Defaults

@@ -19,7 +19,7 @@ from comity.attestation.machines.pooling import question_behind, terms_named
 from comity.attestation.machines.releasing import released
 from comity.node.agents.runners import Runners
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
-from comity.node.clearance.copies import look_request, reason_of, results_of
+from comity.node.clearance.copy_status import look_request, reason_of, results_of
 from comity.node.clearance.request import Request
 from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
 from comity.node.client.pool_client import unsealed

@@ -30,8 +30,8 @@ from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Described, Opened
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.answers import obligation_for_bridge
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here
+from comity.node.facts.step_answers import obligation_for_bridge
 from comity.node.home.data_keys import derived_key, make_secret
 from comity.node.home.home import Home
 from comity.node.intents.drafting.deciding_coalitions import Version, newest_version

@@ -25,8 +25,8 @@ from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, Step
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
 from comity.node.facts.agents import parted, requests_of
-from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.step_answers import PERMITTED
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.deciding.joint_decision import distinct
 from comity.node.messages.validation_errors import misfit

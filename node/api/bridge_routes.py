@@ -43,7 +43,7 @@ from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
-from comity.node.intents.runs.audit_mode import note_contact_columns
+from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
     actuations,
     copies,
@@ -54,7 +54,7 @@ from comity.node.intents.work import (
     withdrawal_periods,
 )
 from comity.node.intents.work.permit_values import values_of
-from comity.node.maintenance.audit_mode import follow_audit_mode
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.protocol.errors import StoreError

@@ -33,8 +33,8 @@ from comity.node.core.witnessing import WitnessTask
 from comity.node.facts import record_lookup
 from comity.node.home.config import Config
 from comity.node.home.home import Home
-from comity.node.home.workers import WorkerToken
-from comity.node.intents.runs.audit_mode import AuditModeCounter
+from comity.node.home.worker_tokens import WorkerToken
+from comity.node.intents.runs.audit_mode_counting import AuditModeCounter
 from comity.node.intents.runs.launches import RefusedRepeats
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_facts import Facts

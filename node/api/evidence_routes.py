@@ -11,7 +11,7 @@ from comity.node.client.evidence_forms import Challenged, ChallengesForm, Eviden
 from comity.node.client.problems import id_in_form
 from comity.node.core.crossings import together
 from comity.node.facts import evidence
-from comity.node.facts.answers import tracked_intent
+from comity.node.facts.step_answers import tracked_intent
 from comity.node.intents.deciding import filing
 from comity.node.intents.drafting import attestations
 from comity.protocol.exchange.frames import AskChallengeFrame

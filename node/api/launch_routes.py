@@ -23,11 +23,11 @@ from comity.node.client.launch_forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.service import Service
-from comity.node.facts import held_runs
-from comity.node.facts.answers import UNSETTLED
+from comity.node.facts import held_run_lookup
 from comity.node.facts.evidence import has_device
+from comity.node.facts.step_answers import UNSETTLED
 from comity.node.home.config import Config
-from comity.node.intents.runs import holding_runs, launches
+from comity.node.intents.runs import held_run_updates, launches
 from comity.node.intents.runs.launches import RefusedRepeats
 
 routes = routes_for("bridge")
@@ -60,7 +60,7 @@ async def held(at: At) -> Response:
 async def ended(at: At, form: EndedRunForm) -> Response:
     """End a held run, and withdraw its intents that no other run waits for."""
     await at.admit(form)
-    return await at.answer(holding_runs.end, at.core, form.run)
+    return await at.answer(held_run_updates.end, at.core, form.run)
 
 
 def _standing(at: RequestContext, run: str) -> RunStanding:
@@ -72,7 +72,7 @@ def _standing(at: RequestContext, run: str) -> RunStanding:
 
 def _longest_unheard(at: RequestContext) -> list[str]:
     """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
-    found = reversed(held_runs.held_runs(at.core))
+    found = reversed(held_run_lookup.held_runs(at.core))
     own = (held.run for held in found if at.worker is None or is_within(at.core, at.worker, held))
     return list(islice(own, RUNS_ASKED_MAX))
 
@@ -95,7 +95,7 @@ async def ask_for_run(
     settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
-            holding_runs.at_launch(
+            held_run_updates.at_launch(
                 core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
             )
             for each in settled
@@ -103,7 +103,7 @@ async def ask_for_run(
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
     await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
-    held_already = await service.call(holding_runs.remember, core, form, pairs)
+    held_already = await service.call(held_run_updates.remember, core, form, pairs)
     reachable = service.reachable()
     later: list[ExplainAnswer] = [
         await service.call(launches.explain_unit, core, form, unit, defaults, reachable)

@@ -32,9 +32,9 @@ from comity.node.coalition import proposing
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.core import CoalitionCore
 from comity.node.facts import record_lookup
+from comity.node.views import api_listings
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import lineage as ancestry
-from comity.node.views import lists
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
@@ -134,19 +134,19 @@ async def coalition(at: In) -> Response:
 @routes.get("/credentials", _page_named("CredentialEntry"))
 async def credentials(at: In, chosen: SelectionParameter) -> Response:
     """The credentials that this node holds."""
-    return await _listed(at, lists.credentials, chosen)
+    return await _listed(at, api_listings.credentials, chosen)
 
 
 @routes.get("/revocations", _page_named("RevocationEntry"))
 async def taken_back(at: In, chosen: SelectionParameter) -> Response:
     """The newest revocations, and which members have acknowledged them."""
-    return await _listed(at, lists.revocations, chosen)
+    return await _listed(at, api_listings.revocations, chosen)
 
 
 @routes.get("/intents", _page_named("IntentSummary"))
 async def intents(at: In, chosen: SelectionParameter) -> Response:
     """The newest intents."""
-    return await _listed(at, lists.intents, chosen)
+    return await _listed(at, api_listings.intents, chosen)
 
 
 @routes.get("/intents/{intent}", answer_named("IntentDetails"))
@@ -160,7 +160,7 @@ async def intent(at: In, intent: RecordId) -> Response:
 @routes.get("/decisions", _page_named("DecisionSummary"))
 async def decisions(at: In, chosen: SelectionParameter) -> Response:
     """The newest permits and refusals."""
-    return await _listed(at, lists.decisions, chosen)
+    return await _listed(at, api_listings.decisions, chosen)
 
 
 @routes.get("/decisions/{decision}", answer_named("DecisionDetails"))
@@ -178,7 +178,7 @@ async def workings_of(at: In, named: RecordId) -> Response:
 @routes.get("/waiting", _page_named("WaitingIntent"))
 async def waiting(at: In, chosen: SelectionParameter) -> Response:
     """Everything that waits, and what would help."""
-    return await _listed(at, lists.waiting, chosen)
+    return await _listed(at, api_listings.waiting, chosen)
 
 
 @routes.get("/records/{record}", answer_named("RecordDetails"))
@@ -202,13 +202,13 @@ async def departures(at: In, member: str) -> Response:
 @routes.get("/transitions", _page_named("TransitionEntry"))
 async def transitions(at: In, chosen: SelectionParameter) -> Response:
     """Statements by which owners waive their consent right or allow a lower trust tier."""
-    return await _listed(at, lists.transitions, chosen)
+    return await _listed(at, api_listings.transitions, chosen)
 
 
 @routes.get("/releases", _page_named("ReleaseEntry"))
 async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
     """The agreements to copies for partners, and the copies that wait for one."""
-    return await _listed(at, lists.releases, chosen)
+    return await _listed(at, api_listings.releases, chosen)
 
 
 @routes.get("/ids/{beginning}", list_named("NamedRecord"))
@@ -226,7 +226,7 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
     if len(slots) > 1:
         return await at.answer(ancestry.partitions, at.core, slots)
     target = await at.brought(name, partition)
-    return await at.answer(lists.lineage, at.core, target, chosen)
+    return await at.answer(api_listings.lineage, at.core, target, chosen)
 
 
 @routes.get("/bundles/{name:path}", {200: {"content": {BUNDLE_TYPE: {}}}})

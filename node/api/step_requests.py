@@ -18,16 +18,16 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
-from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.automation_credentials import automation_of, usual_realm
 from comity.node.facts.evidence import is_challenged, rules_read_freshness
 from comity.node.facts.published_assets import published_names
+from comity.node.facts.step_answers import UNSETTLED
 from comity.node.home.config import Config
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
-from comity.node.intents.runs.holding_runs import withdraw_replaced
+from comity.node.intents.runs.held_run_updates import withdraw_replaced
 from comity.node.intents.work import reads
 from comity.node.intents.work.sidecars import admit_sidecar
 from comity.protocol.bodies.execution import Challenge

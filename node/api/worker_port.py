@@ -20,7 +20,7 @@ from comity.node.clock import Clock
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import load_into, server_files
-from comity.node.home.workers import token_of
+from comity.node.home.worker_tokens import token_of
 from comity.node.telemetry.metrics_facts import Facts
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_values import date_of

@@ -27,8 +27,8 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import realm_under
-from comity.node.facts.held_runs import HeldRun, held_run
-from comity.node.home.workers import WorkerToken
+from comity.node.facts.held_run_lookup import HeldRun, held_run
+from comity.node.home.worker_tokens import WorkerToken
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_observed
 from comity.node.intents.runs.launches import step_form

@@ -19,10 +19,10 @@ import msgspec
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters, rows_v1
+from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import RecordsById
 from comity.node.audit.completeness import derive
 from comity.node.audit.coverage import NAMED_MAX
-from comity.node.audit.findings import Findings
 from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
 from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.deletions import DELETED
 from comity.attestation.machines.releasing import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
-from comity.node.audit.findings import ADVERSE, RecordsAbout
+from comity.node.audit.adverse_records import ADVERSE, RecordsAbout
 from comity.node.audit.past_governance import Find
 from comity.node.audit.rows_from_records import ABOUT_COPIES, Matter, named_by
 from comity.node.client.look_forms import LOOKED

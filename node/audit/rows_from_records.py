@@ -19,7 +19,7 @@ from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
 from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
 from comity.attestation.policy.releases import EVERYBODY
-from comity.node.audit.findings import Findings
+from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, Row, Texts
 from comity.node.client.look_forms import LOOKED

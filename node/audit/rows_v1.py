@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.judgement.approvals import DECLINED
-from comity.node.audit.findings import Findings
+from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_order

@@ -21,7 +21,7 @@ from comity.node.client.audit_forms import AuditClient, Checkpointed, VotesCheck
 from comity.node.coalition.founding import certificate_for
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import load_seed, salt_key_of
-from comity.node.home.restores import undone
+from comity.node.home.restore_note import undone
 from comity.node.signing.hand import Hand, now
 from comity.node.store.history import History, history
 from comity.protocol.errors import ConfigError

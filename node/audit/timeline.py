@@ -12,10 +12,10 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.node.audit.findings import Findings
+from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.client.audit_mode import Observed
-from comity.node.facts.audit_mode import AuditMode, audit_modes
+from comity.node.client.audit_mode_file import Observed
+from comity.node.facts.audit_mode_records import AuditMode, audit_modes
 from comity.node.store.history import Stored
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.governance import Credential

@@ -11,7 +11,7 @@ from comity.node.clearance.request import HeldPermit, Remedy, Request, U_co, Unm
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.worker import running_call
+from comity.node.core.worker_thread import running_call
 from comity.node.facts.permit_use import unused_permit
 from comity.node.facts.results import VersionRecord
 from comity.protocol.bodies.execution import Intent

@@ -12,7 +12,7 @@ from comity.attestation.machines.releasing import COPY_DECLINED, ReleaseNeeds, a
 from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.core.vouching import owners_withdrawn
+from comity.node.core.voucher_state import owners_withdrawn
 from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import why_not_taken

@@ -19,7 +19,7 @@ from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.client.governance_forms import DraftForm
-from comity.node.coalition.governance_forms import (
+from comity.node.coalition.policy_file_keys import (
     WANTED,
     WANTED_OF_POLICY,
     ByClass,

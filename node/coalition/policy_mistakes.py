@@ -16,7 +16,7 @@ from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
 from comity.node.client.forms import PermittedOutput
 from comity.node.coalition.governance_files import PolicySource
-from comity.node.coalition.governance_forms import AssetEntry
+from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.rule_lines import REPLACING, Line
 from comity.node.coalition.table_terms import ENTRIES

@@ -19,7 +19,7 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import examine
 from comity.node.client.problems import first_of
 from comity.node.coalition.cedar_patterns import condition_for
-from comity.node.coalition.governance_forms import AssetEntry, Coarseness, GroupEntry, ListEntry
+from comity.node.coalition.policy_file_keys import AssetEntry, Coarseness, GroupEntry, ListEntry
 from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.warnings import FileWarning, warning_at
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from comity.attestation.policy.classification_lint import Doubt
 from comity.attestation.policy.releases import class_within
-from comity.node.coalition.governance_forms import KeyEntry, MeasureEntry, TableEntry
+from comity.node.coalition.policy_file_keys import KeyEntry, MeasureEntry, TableEntry
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX

@@ -36,7 +36,7 @@ from comity.attestation.machines.requester import (
 from comity.attestation.machines.tracked_intent import UNDECIDED, WAITING
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
 from comity.attestation.machines.voter import Effect as VoterEffect
-from comity.node.client.audit_mode import Observed
+from comity.node.client.audit_mode_file import Observed
 from comity.node.client.forms import RefusalForm
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_unharmed
@@ -61,7 +61,7 @@ from comity.node.core.past_intents import UNDER_WAY_MAX, past_intent, past_inten
 from comity.node.core.pending_approvals import PendingApprovals
 from comity.node.core.restored_credentials import RestoreState
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
-from comity.node.core.vouching import VoucherState, file_carried, offer_vouchers, read_vouchers
+from comity.node.core.voucher_state import VoucherState, file_carried, offer_vouchers, read_vouchers
 from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject

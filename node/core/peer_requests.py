@@ -19,7 +19,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
-from comity.node.core.vouching import offer_vouchers_lacking
+from comity.node.core.voucher_state import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.bodies.execution import Actuation, Ask
 from comity.protocol.deciding.code_reviews import CODE_REVIEW

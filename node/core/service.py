@@ -33,7 +33,7 @@ from comity.node.core.outgoing import (
 )
 from comity.node.core.peer_requests import answer_peer
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
-from comity.node.core.worker import LANE
+from comity.node.core.worker_thread import LANE
 from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.frames import (

@@ -20,8 +20,8 @@ from comity.attestation.policy.engine import classes_above
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.pending_approvals import of_last_week
-from comity.node.facts.fair_shares import newest_of_each
 from comity.node.facts.intent_status import standing_of
+from comity.node.facts.listing_quotas import newest_of_each
 from comity.node.facts.permit_use import is_spoken_against, unused_permit
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.messages.sentences import NOT_COUNTED, cause_sentence

@@ -17,10 +17,10 @@ from comity.attestation.judgement.lineage import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import state_of, together
-from comity.node.facts.answers import tracked_intent
 from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.sealing import inputs_permitted
+from comity.node.facts.step_answers import tracked_intent
 from comity.node.facts.undeclared_columns import classes_of_version
 from comity.protocol.bodies.execution import Ask, Intent, Permit, Transition
 from comity.protocol.deciding.column_classes import column_key, keys_of

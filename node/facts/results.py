@@ -1,6 +1,6 @@
 """Results: own versions whose copies need the approval of each version, their copies, and what has changed since.
 
-`comity.node.clearance.copies` has their states. Functions of the core.
+`comity.node.clearance.copy_status` has their states. Functions of the core.
 
 Spec: docs/spec/policy.md section 8.2.
 """

@@ -19,7 +19,7 @@ from comity.node.core.crossings import together
 from comity.node.facts.approvers import credentials_for
 from comity.node.facts.assets import governs
 from comity.node.facts.automation_credentials import realm_under
-from comity.node.facts.held_runs import HeldRun, held_runs
+from comity.node.facts.held_run_lookup import HeldRun, held_runs
 from comity.node.facts.revocations import state_of
 from comity.node.messages.sentences import cause_sentence
 from comity.protocol.bodies.execution import Intent

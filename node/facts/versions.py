@@ -19,13 +19,13 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import weighed
 from comity.attestation.machines.stricter_policies import columns_withheld, stricter_since
 from comity.attestation.machines.voter import adverse_to
-from comity.node.client.audit_mode import Observed
+from comity.node.client.audit_mode_file import Observed
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.core.own_log import placed_controls
 from comity.node.facts.assets import governance_in
-from comity.node.facts.audit_mode import audit_modes
+from comity.node.facts.audit_mode_records import audit_modes
 from comity.node.facts.newly_masked_columns import columns_replaced
 from comity.node.messages.terms import obligation_form
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start, Verification

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.audit_mode import OBSERVED_FILE, Observed
+from comity.node.client.audit_mode_file import OBSERVED_FILE, Observed
 from comity.node.home.private_files import write_file
 from comity.node.host.process_lock import LOCK_FILE
 from comity.node.messages.escaping import word
@@ -266,7 +266,7 @@ def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
 
 
 def write_observed(home: Home, observed: Observed) -> None:
-    """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode`).
+    """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode_file`).
 
     Raises:
         ConfigError: the file cannot be written.

@@ -17,7 +17,7 @@ from comity.node.coalition.verifying import verified
 from comity.node.home.config import CONFIG_BYTES_MAX, Config, config_in
 from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_key
-from comity.node.home.login_provider import Provider, ProviderError
+from comity.node.home.oidc_client import Provider, ProviderError
 from comity.node.home.private_files import read_toml
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.home.worker_certificates import hosts_in, load_into, server_certificate, trusted_by_workers

@@ -10,7 +10,7 @@ from typing import Final
 
 from comity.node.home.config import Config
 from comity.node.home.home import Home
-from comity.node.home.restores import read_restores
+from comity.node.home.restore_note import read_restores
 from comity.node.maintenance.restores import note_restore
 from comity.node.store.snapshot import reading
 from comity.protocol.errors import StoreError

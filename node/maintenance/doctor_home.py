@@ -12,7 +12,7 @@ import msgspec
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
-from comity.node.client.audit_mode import read_observed
+from comity.node.client.audit_mode_file import read_observed
 from comity.node.client.key_forms import ciphers
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.clock import DAY_S

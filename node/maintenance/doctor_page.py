@@ -11,7 +11,7 @@ from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
-from comity.node.home.login_provider import Provider, ProviderError
+from comity.node.home.oidc_client import Provider, ProviderError
 from comity.node.host.outgoing_http import route_to
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.protocol.errors import ConfigError

@@ -9,7 +9,7 @@ from typing import Final
 
 from comity.node.home.address import host_and_port
 from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
-from comity.node.home.workers import list_tokens
+from comity.node.home.worker_tokens import list_tokens
 from comity.node.maintenance.doctor_findings import (
     Check,
     DoctorFinding,

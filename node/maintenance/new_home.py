@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comity.attestation.authority.signing import SigningKey
-from comity.node.client.audit_mode import EVERYTHING, Observed
+from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.home.address import is_local, listen_address
 from comity.node.home.config import Config, write_config

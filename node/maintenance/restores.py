@@ -26,7 +26,7 @@ from comity.node.core.restored_credentials import (
 )
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import Home
-from comity.node.home.restores import confirming, read_restores, undone_by, write_restores
+from comity.node.home.restore_note import confirming, read_restores, undone_by, write_restores
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number

@@ -16,7 +16,7 @@ import trio
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.node.facts.held_runs import held_runs
+from comity.node.facts.held_run_lookup import held_runs
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.writing.identifiers import sha256
 from comity.protocol.writing.kinds import kinds_with

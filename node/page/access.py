@@ -24,7 +24,7 @@ import trio
 from comity.node.api.access import App, Message, Receive, Replay, Scope, Send, answer, read_body
 from comity.node.api.metrics_routes import is_loopback_host
 from comity.node.client.problems import Problem
-from comity.node.home.login_provider import RETURN_PATH
+from comity.node.home.oidc_client import RETURN_PATH
 from comity.node.page.sessions import Session, Sessions
 
 BODY_BYTES_MAX: Final = 65_536

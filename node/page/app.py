@@ -34,7 +34,7 @@ from comity.node.core.agent_sql import statement_shown
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.approvers import approvals_by, held_by
-from comity.node.home.login_provider import RETURN_PATH, Provider
+from comity.node.home.oidc_client import RETURN_PATH, Provider
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.watch import Watch
 from comity.node.page import views as page_views
@@ -42,7 +42,7 @@ from comity.node.page.access import LOGIN, PageAccess, PageOrigin
 from comity.node.page.ancestors import ancestors
 from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
-from comity.node.page.logins import Logins
+from comity.node.page.login_flow import Logins
 from comity.node.page.overview import Overview
 from comity.node.page.questions import question_routes
 from comity.node.page.results import result_routes

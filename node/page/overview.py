@@ -21,7 +21,7 @@ from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.fair_shares import fair_share
+from comity.node.facts.listing_quotas import fair_share
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of

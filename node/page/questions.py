@@ -14,7 +14,7 @@ from comity.node.api.context import id_of, in_turns, json_answer
 from comity.node.api.operations import Operations
 from comity.node.clearance import request as clearance
 from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.copies import reason_of
+from comity.node.clearance.copy_status import reason_of
 from comity.node.client.pool_forms import QuestionEntry
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

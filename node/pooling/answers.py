@@ -19,7 +19,7 @@ from comity.attestation.machines.pooling import (
 )
 from comity.attestation.machines.releasing import is_let_go
 from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.copies import copy_request, reason_of
+from comity.node.clearance.copy_status import copy_request, reason_of
 from comity.node.clearance.request import Remedy
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.runner_forms import MakeAnswer, Recall

@@ -27,9 +27,9 @@ from comity.node.client.pool_forms import CollectForm, PooledForm, QuestionForm,
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_TIMEOUT_S, Service
-from comity.node.facts.answers import PERMITTED
 from comity.node.facts.questions import own_asset, own_versions, questions, why_not_asked
 from comity.node.facts.results import VersionRecord
+from comity.node.facts.step_answers import PERMITTED
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files
 from comity.node.home.home import Home

@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.store import statements
+from comity.node.store import sql_statements
 from comity.node.store.lock import StoreLock, boot, make_private
 from comity.node.store.rows import INCARNATION_BYTES, Row
 from comity.node.store.tables import SCHEMA, definitions
@@ -175,7 +175,7 @@ class Database:
             self._set_fact(name, value)
 
     def _fact(self, name: str) -> str:
-        row = self._run(statements.FACT, name=name).fetchone()
+        row = self._run(sql_statements.FACT, name=name).fetchone()
         if row is None and name == _COPIED:
             return ""
         if row is None:
@@ -305,4 +305,4 @@ class Database:
         return last + 1
 
     def _write(self, table: str, **columns: Any) -> None:
-        statements.write(self._writer, table, columns)
+        sql_statements.write(self._writer, table, columns)

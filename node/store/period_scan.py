@@ -9,7 +9,7 @@ from comity.attestation.logs.tree import GrowingTree, node_hash
 from comity.node.store.history import heading_of
 from comity.node.store.log_tree import HASHED_AGAIN_MAX
 from comity.node.store.scan import Scan
-from comity.node.store.statements import LEAVES
+from comity.node.store.sql_statements import LEAVES
 from comity.protocol.bodies.control_changes import CONTROLS
 from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.limits import INT_MAX, LATE_S

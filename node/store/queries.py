@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import asdict
 
-from comity.node.store import statements
+from comity.node.store import sql_statements
 from comity.node.store.by_asset import FILED_KINDS, rows_of
 from comity.node.store.database import Database
 from comity.node.store.notes import TableRow
@@ -49,7 +49,7 @@ from comity.node.store.rows import (
     withheld_bytes,
     withheld_of,
 )
-from comity.node.store.statements import narrowed
+from comity.node.store.sql_statements import narrowed
 from comity.protocol.writing.encoding import pack
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.kinds import KINDS, Log
@@ -102,40 +102,40 @@ class Store(Database):
 
     def _put(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
         """The row of the record, and whether it is new."""
-        held = self._run(statements.RECORD_ROW, id=record.id).fetchone()
+        held = self._run(sql_statements.RECORD_ROW, id=record.id).fetchone()
         if held is None:
             return self._insert(record, own=own), True
         row, own_index, bodiless = held
         if own and own_index is None:
             index = self._next_own_index(record)
-            self._run(statements.SET_OWN_INDEX, own_index=index, row=row)
+            self._run(sql_statements.SET_OWN_INDEX, own_index=index, row=row)
             if not is_logged(record, self.node_keys):
                 self._append(record)
         if bodiless and record.body_bytes is not None:
-            self._run(statements.SET_BODY, body=record.body_bytes, row=row)
+            self._run(sql_statements.SET_BODY, body=record.body_bytes, row=row)
             self._file_by_asset(record, row)
         return row, False
 
     def _insert(self, record: SignedRecord, *, own: bool) -> int:
-        row = self._next("row", b"", statements.LAST_ROW, first=1)
+        row = self._next("row", b"", sql_statements.LAST_ROW, first=1)
         arrival = None
         if log_of(record) == "governance":
             coalition = coalition_of(record)
             # The first position is 1, so that a query after position 0 finds every record.
-            arrival = self._next("feed", coalition, statements.LAST_ARRIVAL, first=1, coalition=coalition)
+            arrival = self._next("feed", coalition, sql_statements.LAST_ARRIVAL, first=1, coalition=coalition)
             self._owes_sync |= not self._durable
         own_index = self._next_own_index(record) if own else None
-        self._run(statements.INSERT_RECORD, **record_values(record, row, arrival, own_index))
+        self._run(sql_statements.INSERT_RECORD, **record_values(record, row, arrival, own_index))
         if own or is_logged(record, self.node_keys):
             self._append(record)
         for subject in record.header.subject:
-            self._run(statements.INSERT_SUBJECT, subject=subject, row=row)
+            self._run(sql_statements.INSERT_SUBJECT, subject=subject, row=row)
         self._file_by_asset(record, row)
         return row
 
     def _append(self, record: SignedRecord) -> None:
-        position = self._next("leaf", b"", statements.LAST_LEAF, first=0)
-        self._run(statements.INSERT_LEAF, position=position, id=record.id)
+        position = self._next("leaf", b"", sql_statements.LAST_LEAF, first=0)
+        self._run(sql_statements.INSERT_LEAF, position=position, id=record.id)
         self._owes_sync |= not self._durable
 
     def _file_by_asset(self, record: SignedRecord, row: int) -> None:
@@ -145,20 +145,22 @@ class Store(Database):
 
     def _next_own_index(self, record: SignedRecord) -> int:
         coalition, log = coalition_of(record), log_of(record)
-        return self._next(log, coalition, statements.LAST_OWN_INDEX, first=0, coalition=coalition, log=log)
+        return self._next(
+            log, coalition, sql_statements.LAST_OWN_INDEX, first=0, coalition=coalition, log=log
+        )
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
         """The records that are held, in the order asked for."""
-        found = (self._rows(statements.RECORD, id=record_id) for record_id in ids)
+        found = (self._rows(sql_statements.RECORD, id=record_id) for record_id in ids)
         return [record_of(row) for rows in found for row in rows]
 
     def holds(self, ids: Iterable[bytes]) -> frozenset[bytes]:
         """The ids of those records that are held, with or without a body."""
-        return frozenset(i for i in ids if self._rows(statements.RECORD_ROW, id=i))
+        return frozenset(i for i in ids if self._rows(sql_statements.RECORD_ROW, id=i))
 
     def ids(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
         """Ids of records from `first` to `last`, both included, in ascending order, each with its kind."""
-        rows = self._rows(statements.IDS, first=first, last=last, limit=limit)
+        rows = self._rows(sql_statements.IDS, first=first, last=last, limit=limit)
         return [(bytes(row[0]), str(row[1])) for row in rows]
 
     def about(
@@ -180,19 +182,19 @@ class Store(Database):
         """
         given, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
-        return [record_of(row) for row in self._matching(statements.ABOUT, given, *conditions, **values)]
+        return [record_of(row) for row in self._matching(sql_statements.ABOUT, given, *conditions, **values)]
 
     def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
         """The records that `about(subject)` would find, after a given place (0: all).
 
         They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
         """
-        return self._filed(statements.FILED, subject=subject, after=after, limit=limit)
+        return self._filed(sql_statements.FILED, subject=subject, after=after, limit=limit)
 
     def file_under(self, subject: bytes, record: bytes) -> None:
         """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
         with self.batch():
-            self._run(statements.FILE_UNDER, subject=subject, id=record)
+            self._run(sql_statements.FILE_UNDER, subject=subject, id=record)
 
     def of_kind(
         self,
@@ -220,7 +222,9 @@ class Store(Database):
             conditions.append("arrival IS NOT NULL")
         at, last = before or (None, None)
         values = {"kind": kind, "since": since, "at": at, "id": last, "limit": limit}
-        return [record_of(row) for row in self._matching(statements.OF_KIND, given, *conditions, **values)]
+        return [
+            record_of(row) for row in self._matching(sql_statements.OF_KIND, given, *conditions, **values)
+        ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
         """Count the records of a kind from the time `since` on, and before an (`at`, id) as in `of_kind`.
@@ -228,16 +232,18 @@ class Store(Database):
         It stops at `limit`: to count 10,000 records takes some milliseconds.
         """
         at, last = before
-        ((count,),) = self._rows(statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit)
+        ((count,),) = self._rows(sql_statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit)
         return int(count)
 
     def place(self, record: bytes) -> int:
         """The place of a record in the order in which they were stored; 0 if it is not held."""
-        return next((row[0] for row in self._rows(statements.RECORD_ROW, id=record)), 0)
+        return next((row[0] for row in self._rows(sql_statements.RECORD_ROW, id=record)), 0)
 
     def places(self, kind: str, since: int, after: int) -> list[int]:
         """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
-        return sorted(row[0] for row in self._rows(statements.PLACES, kind=kind, since=since, after=after))
+        return sorted(
+            row[0] for row in self._rows(sql_statements.PLACES, kind=kind, since=since, after=after)
+        )
 
     def _empty_log(self) -> bool:
         """Empty the WAL, which has the pages with erased bytes. Returns False if another program still reads it."""
@@ -252,39 +258,39 @@ class Store(Database):
         one.
         """
         values = {"coalition": coalition, "after": after, "limit": records_max}
-        ((end,),) = self._rows(statements.LAST_ARRIVAL, coalition=coalition)
+        ((end,),) = self._rows(sql_statements.LAST_ARRIVAL, coalition=coalition)
         with self._reading() as connection:
             # Rows are read one by one: if records are long, most of the rows do not fit into the page.
-            rows = connection.execute(statements.FEED, values)
+            rows = connection.execute(sql_statements.FEED, values)
             page = cut_page(((row[0], record_of(row[1:])) for row in rows), after, end or 0, bytes_max)
             rows.close()
         return page
 
     def headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
         """The first records of the feed: id, header, and `signature_bytes`. Nothing is checked."""
-        rows = self._rows(statements.FEED, coalition=coalition, after=0, limit=count)
+        rows = self._rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
 
     def own_log(self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX) -> list[bytes]:
         """Ids of this node's own records in one of its logs, from the index `first`."""
-        rows = self._rows(statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit)
+        rows = self._rows(sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit)
         return [row[0] for row in rows]
 
     def own_log_size(self, coalition: bytes, log: Log) -> int:
-        ((last,),) = self._rows(statements.LAST_OWN_INDEX, coalition=coalition, log=log)
+        ((last,),) = self._rows(sql_statements.LAST_OWN_INDEX, coalition=coalition, log=log)
         return 0 if last is None else last + 1
 
     def leaves(self, first: int, end: int) -> list[bytes]:
         """The ids in the node's logs, from one position to before another."""
-        return [row[0] for row in self._rows(statements.LEAVES, first=first, end=end)]
+        return [row[0] for row in self._rows(sql_statements.LEAVES, first=first, end=end)]
 
     def leaf_count(self) -> int:
-        ((last,),) = self._rows(statements.LAST_LEAF)
+        ((last,),) = self._rows(sql_statements.LAST_LEAF)
         return 0 if last is None else last + 1
 
     def pruned_before(self) -> int:
         """The time before which records were pruned, as the store notes it without a signature; 0 if none were."""
-        return next((int(row[0]) for row in self._rows(statements.FACT, name=PRUNED)), 0)
+        return next((int(row[0]) for row in self._rows(sql_statements.FACT, name=PRUNED)), 0)
 
     # Records by asset (`by_asset`). The time of an answer does not grow with the records of other assets.
 
@@ -313,46 +319,52 @@ class Store(Database):
             conditions.append("at <= :at AND (at, id) < (:at, :id)")
         at, last = before or (None, None)
         values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
-        statement = statements.ASKING_BY_ARRIVAL if by_arrival else statements.ASKING
+        statement = sql_statements.ASKING_BY_ARRIVAL if by_arrival else sql_statements.ASKING
         return [row[0] for row in self._matching(statement, given, *conditions, **values, limit=limit)]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
         """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
         limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
-        return [row[0] for row in self._rows(statements.RUNS_ASKING, coalition=coalition, **limits)]
+        return [row[0] for row in self._rows(sql_statements.RUNS_ASKING, coalition=coalition, **limits)]
 
     def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[FiledRecord]:
         """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
-        return self._filed(statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit)
+        return self._filed(
+            sql_statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit
+        )
 
     def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[FiledRecord]:
         """As `versions`, those of all assets that name an index of subjects."""
-        return self._filed(statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit)
+        return self._filed(
+            sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
+        )
 
     def made_from(self, version: bytes, after: int, limit: int) -> list[FiledRecord]:
         """As `versions`, those that have a version among their inputs."""
-        return self._filed(statements.MADE_FROM, version=version, after=after, limit=limit)
+        return self._filed(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
 
     def add_input(self, version: bytes, made: bytes) -> None:
         """Let `made_from(version)` find a held actuation whose body does not name the version."""
         with self.batch():
-            self._run(statements.ADD_INPUT, version=version, id=made)
+            self._run(sql_statements.ADD_INPUT, version=version, id=made)
 
     def readers(self, versions: Iterable[bytes]) -> set[int]:
         """The places of the intents and actuations that read one of some versions."""
-        return {row[0] for version in versions for row in self._rows(statements.READERS, version=version)}
+        return {row[0] for version in versions for row in self._rows(sql_statements.READERS, version=version)}
 
     def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
         """The records that are held, in the order asked for."""
         with self._reading() as connection:
-            found = (connection.execute(statements.AT_PLACE, {"row": place}).fetchone() for place in places)
+            found = (
+                connection.execute(sql_statements.AT_PLACE, {"row": place}).fetchone() for place in places
+            )
             return [FiledRecord(*row) for row in found if row is not None]
 
     # The feeds of peers
 
     def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
         """The position up to which the peer's feed of a coalition was read; None if it was never read."""
-        rows = self._rows(statements.CURSOR, peer=peer, coalition=coalition)
+        rows = self._rows(sql_statements.CURSOR, peer=peer, coalition=coalition)
         return Cursor(*rows[0]) if rows else None
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None:
@@ -408,12 +420,12 @@ class Store(Database):
     def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
         with self.batch(durable=durable):
             for slot in slots:
-                held = self._run(statements.ONCE, slot=slot).fetchone()
+                held = self._run(sql_statements.ONCE, slot=slot).fetchone()
                 if held is not None:
                     return record_of(held)
             row, _ = self._put(record, own=True)
             for slot in slots:
-                self._run(statements.INSERT_ONCE, slot=slot, row=row)
+                self._run(sql_statements.INSERT_ONCE, slot=slot, row=row)
         return record
 
     # What this node knows for itself
@@ -426,7 +438,7 @@ class Store(Database):
     def find(self, form: type[RowT], *key: object) -> RowT | None:
         """The row with a key, which is the values of its first fields."""
         with self._reading() as connection:
-            rows = connection.execute(statements.with_key("SELECT *", form, len(key)), key).fetchall()
+            rows = connection.execute(sql_statements.with_key("SELECT *", form, len(key)), key).fetchall()
         return form.read(rows[0]) if rows else None
 
     def every(self, form: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
@@ -434,24 +446,24 @@ class Store(Database):
         order = f" ORDER BY {form.__struct_fields__[1]} DESC LIMIT ?"
         with self._reading() as connection:
             rows = connection.execute(
-                statements.with_key("SELECT *", form, 1) + order, (key, last)
+                sql_statements.with_key("SELECT *", form, 1) + order, (key, last)
             ).fetchall()
         return [form.read(row) for row in reversed(rows)]
 
     def assets_at(self, namespace: str, name: str) -> list[str]:
         """The assets with a newest version in a place, in any realm."""
-        return [asset for (asset,) in self._rows(statements.ASSETS_AT, namespace=namespace, name=name)]
+        return [asset for (asset,) in self._rows(sql_statements.ASSETS_AT, namespace=namespace, name=name)]
 
     def forget(self, form: type[TableRow], *key: object) -> None:
         with self.batch():
-            self._writer.execute(statements.with_key("DELETE", form, len(key)), key)
+            self._writer.execute(sql_statements.with_key("DELETE", form, len(key)), key)
 
     def save_intent(self, row: IntentRow) -> None:
         """Keep the newest state of an intent of this node."""
         self._save("intents", row)
 
     def intent(self, intent: bytes) -> IntentRow | None:
-        rows = self._rows(statements.INTENT, intent=intent)
+        rows = self._rows(sql_statements.INTENT, intent=intent)
         return IntentRow(*rows[0]) if rows else None
 
     def intents(
@@ -474,19 +486,19 @@ class Store(Database):
             return []
         statuses = {f"status_{index}": word for index, word in enumerate(wanted or ())}
         conditions = [f"status IN ({', '.join(f':{name}' for name in statuses)})"] if statuses else []
-        rows = self._matching(statements.INTENTS, given, *conditions, **statuses, limit=limit)
+        rows = self._matching(sql_statements.INTENTS, given, *conditions, **statuses, limit=limit)
         return [IntentRow(*row) for row in rows]
 
     def standings(self) -> dict[str, int]:
         """The number of this node's intents by status. It reads all of them: a quarter of a second for a million."""
-        return dict(self._rows(statements.STANDINGS))
+        return dict(self._rows(sql_statements.STANDINGS))
 
     def decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
         """The number of held permits and refusals by day and kind, from the time `begin` to before `end`.
 
         Days are counted since 1970, in UTC, by the time that the records state. Days without any are left out.
         """
-        rows = self._rows(statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
+        rows = self._rows(sql_statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
         return {(day, kind): count for day, kind, count in rows}
 
     def save_run(self, row: RunRow) -> None:
@@ -499,16 +511,16 @@ class Store(Database):
 
     def of_run(self, run: str) -> list[RunRow]:
         """All rows of a run: the row of the run itself, and then the rows with an intent, in the order of its id."""
-        return [RunRow(*row) for row in self._rows(statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)]
+        return [RunRow(*row) for row in self._rows(sql_statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)]
 
     def runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
         """The rows of runs themselves, without those of their intents, the last updated first."""
-        return [RunRow(*row) for row in self._matching(statements.RUNS, {"same": same}, limit=limit)]
+        return [RunRow(*row) for row in self._matching(sql_statements.RUNS, {"same": same}, limit=limit)]
 
     def forget_run(self, run: str) -> None:
         """Delete the row of a run itself. The rows with an intent stay."""
         with self.batch():
-            self._run(statements.FORGET_RUN, run=run)
+            self._run(sql_statements.FORGET_RUN, run=run)
 
     def raise_head(self, head: Head) -> Head:
         """Keep a slot's head if its generation is higher than that of the kept head. Returns the head in force.
@@ -516,7 +528,7 @@ class Store(Database):
         If both have the same generation, the first head stays: the caller has seen two actuations of one slot.
         """
         with self.batch():
-            self._run(statements.RAISE_HEAD, **columns_of(head))
+            self._run(sql_statements.RAISE_HEAD, **columns_of(head))
             return self.heads(head.asset, head.partition, coalition=head.coalition)[0]
 
     def heads(
@@ -524,7 +536,7 @@ class Store(Database):
     ) -> list[Head]:
         """Heads of an asset in the order of coalition and partition, all of them without a limit."""
         given = {"partition": partition, "coalition": coalition}
-        rows = self._matching(statements.HEADS, given, asset=asset, limit=limit)
+        rows = self._matching(sql_statements.HEADS, given, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
     def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
@@ -534,7 +546,7 @@ class Store(Database):
             page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_AT_ONCE])}
             among = f"partition IN (:{', :'.join(page)})"
             rows = self._matching(
-                statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
+                sql_statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
             )
             heads += [Head(*row) for row in rows]
         return heads
@@ -543,7 +555,9 @@ class Store(Database):
         """The first heads below a trust domain in one coalition, by asset and partition, after the asset `after`."""
         # "0" follows "/" in ASCII, so all names that begin with the domain and a slash lie between the two limits.
         first, last = max(f"{domain}/", after), f"{domain}0"
-        rows = self._rows(statements.HEADS_BELOW, first=first, last=last, coalition=coalition, limit=limit)
+        rows = self._rows(
+            sql_statements.HEADS_BELOW, first=first, last=last, coalition=coalition, limit=limit
+        )
         return [Head(*row) for row in rows]
 
     def save_withheld(self, rows: Iterable[Withheld]) -> None:
@@ -558,13 +572,13 @@ class Store(Database):
 
     def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, Withheld]]:
         """Withheld data, each with the time when its intent last changed, the newest first."""
-        rows = self._matching(statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
+        rows = self._matching(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
         return [(row[0], withheld_of(row[1:])) for row in rows]
 
     def forget_withheld(self, before: int) -> None:
         """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
         with self.batch():
-            erased = self._run(statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
+            erased = self._run(sql_statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
             outermost = self._depth == 1
         if erased and outermost:
             self._empty_log()
@@ -575,13 +589,13 @@ class Store(Database):
 
     def observations(self, asset: str | None = None) -> list[Observation]:
         """The observations, the last updated first, at most `OBSERVATIONS_MAX`."""
-        rows = self._matching(statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
+        rows = self._matching(sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
         return [Observation(*row) for row in rows]
 
     def forget_observations(self, before: int) -> None:
         """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""
         with self.batch():
-            self._run(statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
+            self._run(sql_statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
 
 def about_of_all(

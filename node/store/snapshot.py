@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from comity.node.store.rows import record_of
-from comity.node.store.statements import OF_KIND, narrowed
+from comity.node.store.sql_statements import OF_KIND, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.errors import StoreError
 from comity.protocol.writing.envelope import SignedRecord

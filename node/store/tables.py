@@ -1,4 +1,4 @@
-"""The tables of a store and their indices. `statements` has everything that is run on them."""
+"""The tables of a store and their indices. `sql_statements` has everything that is run on them."""
 
 from __future__ import annotations
 

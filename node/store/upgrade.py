@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from comity.node.store import notes, statements
+from comity.node.store import notes, sql_statements
 from comity.node.store.by_asset import InputRow, rows_of
 from comity.node.store.head_names import names_raised
 from comity.node.store.rows import INCARNATION_BYTES, FiledRecord, Head, columns_of, record_of
@@ -104,7 +104,7 @@ def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
         for generation, made, realm in versions:
             for filed in names_raised(asset, realm):
                 head = Head(coalition, filed, partition, generation, made)
-                connection.execute(statements.RAISE_HEAD, columns_of(head))
+                connection.execute(sql_statements.RAISE_HEAD, columns_of(head))
 
 
 def _back_to_production(
@@ -113,7 +113,7 @@ def _back_to_production(
     """A version and the earlier ones, back to the first version of production: generation, id, realm."""
     realm = ""
     while newest is not None and realm != PRODUCTION:
-        row = connection.execute(statements.RECORD, {"id": newest}).fetchone()
+        row = connection.execute(sql_statements.RECORD, {"id": newest}).fetchone()
         made = decoded(record_of(row), Actuation) if row is not None else None
         if made is None:
             return
@@ -132,7 +132,7 @@ def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]
     for coalition, *columns in connection.execute(_TO_FILE):
         record = FiledRecord(*columns)
         for row in rows_of(record):
-            statements.write(connection, row.table, asdict(row))
+            sql_statements.write(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:
                 used = b"used" + sha256(pack([coalition, row.version]))
                 connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
@@ -161,7 +161,7 @@ def _move_notes(connection: sqlite3.Connection) -> None:
                 f"the row {name!r} of the table of cursors is damaged in the store: {exc}"
             ) from exc
         for row in rows:
-            statements.write(connection, row.table, asdict(row))
+            sql_statements.write(connection, row.table, asdict(row))
     # The name of a peer is a URI, perhaps followed by a number.
     connection.execute("DELETE FROM cursors WHERE peer NOT LIKE 'spiffe://%' OR peer LIKE '% lost records'")
 
@@ -208,5 +208,5 @@ def _notes_in(
 def _failures(connection: sqlite3.Connection, coalition: bytes) -> int:
     """The number of failed steps that the outbox has ever had."""
     key = {"peer": "openlineage failures", "coalition": coalition}
-    row = connection.execute(statements.CURSOR, key).fetchone()
+    row = connection.execute(sql_statements.CURSOR, key).fetchone()
     return msgspec.json.decode(row[0], type=int) if row is not None else 0

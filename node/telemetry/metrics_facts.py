@@ -20,7 +20,7 @@ from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
-from comity.node.facts.held_runs import held_runs
+from comity.node.facts.held_run_lookup import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.credential_expiry import credential_ends

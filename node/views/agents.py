@@ -11,7 +11,7 @@ from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import parted, requests_of, start_of_day, suspended_until, suspensions
 from comity.node.store.agent_requests import AgentRequest
-from comity.node.views import lists, node_state
+from comity.node.views import api_listings, node_state
 
 CALLS_USUAL: Final = 50
 IN_FORCE: Final = ("in force", "replaced")
@@ -94,7 +94,7 @@ def details(
     intents: list[Any] = [
         row
         for each in (() if before else core.coalitions.present())
-        for row in lists.intents(each, wanted).rows
+        for row in api_listings.intents(each, wanted).rows
         if row["requester"] == summary["agent"] and requests.get(row["run"]) is None
     ]
     return {

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import EVERY, given, plain_keys, unpacked
-from comity.node.client.audit_mode import EVERYTHING
+from comity.node.client.audit_mode_file import EVERYTHING
 from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.problems import Refused
 from comity.node.coalition.unclassed_columns import classes_end, names_classed, unclassed_columns

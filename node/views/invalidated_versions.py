@@ -19,7 +19,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
 from comity.node.core.heads import standing_heads
-from comity.node.facts.fair_shares import newest_of_each
+from comity.node.facts.listing_quotas import newest_of_each
 from comity.node.messages.pooled import asking_again
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset

@@ -21,7 +21,6 @@ from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
-from comity.node.facts.answers import answer, claimed_outputs
 from comity.node.facts.approvers import approvals_shown, classes_held
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.declined_approvals import classes_wanted, declined, partner_told
@@ -37,6 +36,7 @@ from comity.node.facts.intent_status import (
     standing_of,
 )
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
+from comity.node.facts.step_answers import answer, claimed_outputs
 from comity.node.messages.terms import need_form, obligation_form
 from comity.node.views.connectivity import ConnectionView
 from comity.node.views.intent_evidence import evidence_shown

@@ -17,7 +17,7 @@ from comity.attestation.policy.releases import class_within
 from comity.node.client.problems import Refused
 from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.fair_shares import age_of, fair_share, newest_of_each
+from comity.node.facts.listing_quotas import age_of, fair_share, newest_of_each
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX

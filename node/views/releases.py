@@ -14,7 +14,7 @@ from comity.attestation.machines.releasing import (
     subject_of,
 )
 from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.copies import Result, all_results, copy_causes, copy_request, results_in
+from comity.node.clearance.copy_status import Result, all_results, copy_causes, copy_request, results_in
 from comity.node.clearance.request import Remedy
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import copy_codes

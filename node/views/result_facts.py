@@ -9,7 +9,7 @@ from typing import Any
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.machines.releasing import COPY_DECLINED, answers
 from comity.attestation.policy.releases import EVERYBODY
-from comity.node.clearance.copies import Result, results_in, results_of, why_no_look
+from comity.node.clearance.copy_status import Result, results_in, results_of, why_no_look
 from comity.node.client.look_forms import ResultDetails
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import author_of, credentials_for

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
-from comity.node.clearance.copies import Result
+from comity.node.clearance.copy_status import Result
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.answers import answer
 from comity.node.facts.approvers import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.causes_shown import with_modes
 from comity.node.facts.code import ASSETS_TOLD_MAX, left_unreviewed, needs_told, review_helps
 from comity.node.facts.declined_approvals import partner_told
-from comity.node.facts.fair_shares import fair_share
-from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
+from comity.node.facts.held_run_lookup import HeldRun, HeldStep, held_runs
 from comity.node.facts.intent_status import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
+from comity.node.facts.listing_quotas import fair_share
+from comity.node.facts.step_answers import answer
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.views.node_state import intent_row

@@ -33,11 +33,10 @@ from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.code import needs_told, statement_row
-from comity.node.facts.held_runs import HeldRun, held_run, held_runs
+from comity.node.facts.held_run_lookup import HeldRun, held_run, held_runs
 from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.record_lookup import (
@@ -48,6 +47,7 @@ from comity.node.facts.record_lookup import (
     slots_of,
 )
 from comity.node.facts.revocations import marks_of
+from comity.node.facts.step_answers import COPY, is_of_copy
 from comity.node.facts.versions import run_behind, said_outdated, verdicts_on
 from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as

@@ -25,7 +25,7 @@ from comity.gossip.transport import Peer
 from comity.node.clock import SystemClock
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
-from comity.node.core.worker import Worker
+from comity.node.core.worker_thread import Worker
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore

@@ -1,7 +1,7 @@
 """The types of columns on their way into an extract, and from the result of a query into a version.
 
-An extract is Parquet, which has no durations, periods, or order of categories. Such values are written as text, and
-the view of the table casts them back. A column that cannot arrive is named by each query that reads it. `sql_types` is
+An extract is Parquet, which has no durations, periods, or order of categories. Such values are written as text, and the
+view of the table casts them back. A column that cannot arrive is named by each query that reads it. `sandbox_types` is
 the other end, in the sandbox.
 """
 
@@ -17,7 +17,7 @@ from itertools import count, pairwise
 from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.steps.agent_queries.sql_types import RESULT_TYPES, nested_type, selection_file
+from comity.steps.agent_queries.sandbox_types import RESULT_TYPES, nested_type, selection_file
 from comity.steps.tables.arrow import Table, arrow_table, inner_fields, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches
 from comity.steps.tables.data_frames import PANDAS, of_pandas
@@ -229,7 +229,7 @@ class ColumnTypes:
 
 @shows_no_value
 def result_in(result: ParquetTable) -> Any:
-    """The result that `sql_types.result_copy` has written, as a reader with the types that a version gets.
+    """The result that `sandbox_types.result_copy` has written, as a reader with the types that a version gets.
 
     Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
     """

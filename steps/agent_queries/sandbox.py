@@ -19,7 +19,7 @@ from typing import Any, Final
 import duckdb
 
 from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine, is_alone
-from comity.steps.agent_queries.sql_types import result_copy, selection, type_shown
+from comity.steps.agent_queries.sandbox_types import result_copy, selection, type_shown
 from comity.steps.agent_queries.statement import StatementError, sources, table_names
 from comity.steps.tables.duckdb_types import literal, quoted
 

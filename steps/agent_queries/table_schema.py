@@ -12,8 +12,8 @@ from comity.node.client import NodeClient, ReadAnswer, ReadForm
 from comity.node.client.runner_forms import Described
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ColumnTypes
+from comity.steps.agent_queries.sandbox_types import selection, type_shown
 from comity.steps.agent_queries.sources import Source, WantedPartition
-from comity.steps.agent_queries.sql_types import selection, type_shown
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.duckdb_types import literal
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet

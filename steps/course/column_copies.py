@@ -36,7 +36,7 @@ from comity.steps.permits.column_names import allowed_names, any_case, named, re
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.permits.column_copies import InputColumn, LoadedColumns, Match
+    from comity.steps.permits.copy_matching import InputColumn, LoadedColumns, Match
 
 
 class Comparison:
@@ -68,7 +68,7 @@ class Comparison:
         """Remember the values of a loaded input, unless this `part` of it was loaded before."""
         if not self.has_classes or (asset, part) in self._noted_parts:
             return
-        from comity.steps.permits.column_copies import LoadedColumns
+        from comity.steps.permits.copy_matching import LoadedColumns
         from comity.steps.tables.arrow import shows_no_value
         from comity.steps.tables.column_values import columns_in_memory
 
@@ -123,7 +123,7 @@ class Comparison:
 
     def _find_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
         """Compare a table with the loaded inputs. Matches with the same column and source name merge into one copy."""
-        from comity.steps.permits.column_copies import matches
+        from comity.steps.permits.copy_matching import matches
         from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
 
         classed = self._classed_sources(output.asset)

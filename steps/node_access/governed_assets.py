@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client import NodeClient, NodeError, WorkerAccess
-from comity.node.client.audit_mode import EVERYTHING, Observed, read_observed
+from comity.node.client.audit_mode_file import EVERYTHING, Observed, read_observed
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches

@@ -25,7 +25,7 @@ from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.project_stores.spark_frames import as_query
 from comity.steps.python_api.assets import Asset
-from comity.steps.python_api.place import Place
+from comity.steps.python_api.place_base import Place
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import arrow_table

@@ -29,7 +29,7 @@ from comity.steps.project_stores.stored_table import placed_content, within_perm
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
 from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
-from comity.steps.python_api.place import Place, require_table
+from comity.steps.python_api.place_base import Place, require_table
 from comity.steps.python_api.saved_tables import SavedTable, own_copy
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file

@@ -42,7 +42,7 @@ from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
 from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
-from comity.steps.python_api.place import Place
+from comity.steps.python_api.place_base import Place
 from comity.steps.python_api.places import WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile

@@ -11,7 +11,7 @@ import dagster as dg
 import pytest
 import trio
 
-from comity.node.client.audit_mode import read_observed
+from comity.node.client.audit_mode_file import read_observed
 from comity.node.home.home import Home
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS

@@ -18,7 +18,7 @@ import trio
 
 from api_calls import approver, equip, found_wrong, make, released, step, submit
 from comity.node.audit import sources
-from comity.node.audit.report import Writer
+from comity.node.audit.row_writing import Writer
 from comity.node.audit.statement import Audit
 from comity.node.audit.tables import rows_in, sheet_head, sheet_line
 from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm

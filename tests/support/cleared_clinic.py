@@ -19,7 +19,7 @@ from agents import Holder, serving
 from alliances import agree, recognising
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.machines.releasing import version_decline
-from comity.attestation.machines.vouching import stated
+from comity.attestation.machines.voucher_signing import stated
 from comity.node.api import key_routes
 from comity.node.clearance.request import permits_of
 from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm

@@ -40,7 +40,7 @@ import comity.node.api.app  # noqa: F401  # each forked process would import the
 from api_calls import equip, step
 from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.coalition.cards import write_card
-from comity.node.home import workers
+from comity.node.home import worker_tokens
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.run import Ready, read_home_contents, run_node
@@ -104,7 +104,7 @@ def check_files(volume: Volume, home: Home) -> None:
     before, after, data = (volume.path / name for name in ("before", "after", "data"))
     data.write_text("synced")
     before.touch()
-    workers.issue(home, "etl", ("*/**",), "production", 1, 2)
+    worker_tokens.issue(home, "etl", ("*/**",), "production", 1, 2)
     with (
         closing(AgentRequests(home.agent_requests, 1)) as calls,
         closing(sqlite3.connect(volume.path / "table", isolation_level=None)) as table,
@@ -113,7 +113,7 @@ def check_files(volume: Volume, home: Home) -> None:
         calls.save(AgentRequest("first", 1, "agent", "", "query", {}))
         subprocess.run(["sync", "--file-system", volume.path], check=True)
         calls.save(AgentRequest("second", 1, "agent", "", "query", {}))
-        workers.revoke(home, "etl")
+        worker_tokens.revoke(home, "etl")
         table.execute("INSERT INTO t VALUES (1)")
         before.rename(after)
         with data.open("r+") as file:
@@ -123,7 +123,7 @@ def check_files(volume: Volume, home: Home) -> None:
     with closing(sqlite3.connect(volume.path / "table")) as table:
         assert not table.execute("SELECT n FROM t").fetchall()
     assert (data.read_text(), before.exists(), after.exists()) == ("synced", True, False)
-    assert not workers.list_tokens(home), "a revoked token is back"
+    assert not worker_tokens.list_tokens(home), "a revoked token is back"
     with closing(sqlite3.connect(home.agent_requests)) as table:
         assert table.execute("SELECT count(*) FROM requests").fetchone() == (2,), (
             "an agent's call is forgotten"

@@ -10,7 +10,7 @@ from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.carrying import Carrier, PendingVoucher
 from comity.attestation.machines.records_for_ask import certificate_records
-from comity.attestation.machines.vouching import decline_of, stated, word_on
+from comity.attestation.machines.voucher_signing import decline_of, stated, word_on
 from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
 from comity.protocol.bodies.governance import AssetRule, Recognition
 from comity.protocol.deciding.editions import Edition

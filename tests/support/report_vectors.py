@@ -24,7 +24,7 @@ from two_days import two_days
 
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors/reports"
-OF_AUDIT = """completeness findings headline missing_rows out_of_date_versions page past_governance row_filter
+OF_AUDIT = """completeness adverse_records headline missing_rows out_of_date_versions page past_governance row_filter
 rows_from_records rows tables timeline log_verdict witnesses"""
 WORDED = {
     **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},

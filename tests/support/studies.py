@@ -35,7 +35,7 @@ from comity.node.client import (
 )
 from comity.node.coalition import founding
 from comity.node.home.home import Home
-from comity.node.maintenance.pruning import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
 from comity.node.run import HomeContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.deciding.editions import Edition

@@ -215,7 +215,7 @@ def _doubted(since: str) -> int:
 
 def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
     from comity.node.home.home import ORGANIZATION_KEY
-    from comity.node.home.restores import confirming, read_restores, undone_by
+    from comity.node.home.restore_note import confirming, read_restores, undone_by
     from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
 
     hand = at.hand()

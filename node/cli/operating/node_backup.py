@@ -130,7 +130,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     from comity.node.coalition.memberships import memberships
     from comity.node.home.devices import Device
     from comity.node.home.remembered_devices import remember
-    from comity.node.home.restores import confirming
+    from comity.node.home.restore_note import confirming
     from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
     from comity.node.maintenance.key_renewal import renew

@@ -95,7 +95,7 @@ def prune(
 
 def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
     from comity.node.home.config import read_config
-    from comity.node.maintenance.pruning import open_store, plan
+    from comity.node.maintenance.pruning_plan import open_store, plan
     from comity.node.signing.hand import now
     from comity.node.stopped import prune_stopped
 

@@ -60,7 +60,7 @@ def issue(
     from comity.node.home.config import read_config
     from comity.node.home.private_files import write_file
     from comity.node.home.worker_certificates import names_of, trusted_by_workers
-    from comity.node.home.workers import issue as issue_token
+    from comity.node.home.worker_tokens import issue as issue_token
 
     if bool(asset) == agent:
         raise ConfigError("give either --asset PATTERN, for steps, or --agent, for `comity mcp`")
@@ -139,7 +139,7 @@ def check(*, as_json: JsonOption = False) -> None:
 @command(app, "list", "comity worker list", "comity worker list --json")
 def list_workers(at: CommonOptions) -> None:
     """List the workers that have a token, with the assets that they may materialize, and until when."""
-    from comity.node.home.workers import list_tokens
+    from comity.node.home.worker_tokens import list_tokens
 
     now = int(time.time())
     rows = [
@@ -170,7 +170,7 @@ def list_workers(at: CommonOptions) -> None:
 @command(app, "revoke", "comity worker revoke etl-1")
 def revoke(at: CommonOptions, name: NameArgument) -> None:
     """Revoke the token of a worker. The node refuses its next request, and needs no restart."""
-    from comity.node.home.workers import revoke as revoke_token
+    from comity.node.home.worker_tokens import revoke as revoke_token
 
     revoke_token(at.hand().home, name)
     show_lines({"name": name}, at.as_json, f"The token of {name} is revoked.")

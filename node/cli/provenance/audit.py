@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
     from comity.node.audit.log_verdict import Verdict
     from comity.node.audit.past_governance import PastGovernance
-    from comity.node.audit.report import Writer
     from comity.node.audit.row_filter import Question
+    from comity.node.audit.row_writing import Writer
     from comity.node.audit.sources import Sources
     from comity.node.client.audit_forms import Checkpointed
     from comity.node.store.history import History
@@ -161,7 +161,7 @@ def _write(
     from comity.node.audit.coverage import Coverage
     from comity.node.audit.folder import new_folder
     from comity.node.audit.log_writing import LogWriter
-    from comity.node.audit.report import Writer
+    from comity.node.audit.row_writing import Writer
     from comity.node.audit.statement import FORM, Audit
 
     with new_folder(out) as folder, work("reading the store", as_json=as_json) as shown:

@@ -21,7 +21,7 @@ from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.spelling import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.audit_mode import Observed
+    from comity.node.client.audit_mode_file import Observed
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
     from comity.node.signing.hand import Hand
 
@@ -68,10 +68,10 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
 def _change(
     at: CommonOptions, patterns: list[str], change: Callable[[Observed, str], Observed], *, begins: bool
 ) -> None:
-    from comity.node.client.audit_mode import read_observed
+    from comity.node.client.audit_mode_file import read_observed
     from comity.node.home.config import read_config
     from comity.node.home.home import read_noted, write_observed
-    from comity.node.home.restores import read_restores
+    from comity.node.home.restore_note import read_restores
 
     hand = at.hand()
     home, domains = hand.home, hand.domains()
@@ -140,7 +140,7 @@ def _have_signed(hand: Hand) -> str:
 
 
 def _in_words(patterns: list[str]) -> str:
-    from comity.node.client.audit_mode import Observed
+    from comity.node.client.audit_mode_file import Observed
 
     if not patterns:
         return "No asset is in audit mode: policy is enforced for all assets that it covers."

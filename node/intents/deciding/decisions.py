@@ -48,7 +48,7 @@ from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
-from comity.node.facts import answers
+from comity.node.facts import step_answers
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.salting import PermittedIntent, salted_outputs
@@ -98,7 +98,7 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
         note_second(core, form, parts)
     filed = _filed(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(answers.tracked_intent(*each).is_waiting() for each in filed):
+    if not any(step_answers.tracked_intent(*each).is_waiting() for each in filed):
         for coalition, intent in filed:
             filing.ask_if_lapsed(coalition, intent, form.context)
     return answer(*filed[0])
@@ -116,10 +116,10 @@ def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     read = {} if form.outputs else {each: _governed_names(each, form) for each in core.coalitions.present()}
     first = next((each for each, names in read.items() if names), None)
     if first is None:
-        return answers.UNGOVERNED
+        return step_answers.UNGOVERNED
     realm = realm_foreseen(first, form.credential, form.ticket)
     return replace(
-        answers.UNGOVERNED,
+        step_answers.UNGOVERNED,
         governed_inputs=sorted({name for names in read.values() for name in names}),
         way=way_in(realm),
         apart=realm if is_apart(first, realm) else "",
@@ -158,18 +158,18 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     Raises:
         Refused: this node has no such intent.
     """
-    tracked_intents = [(each, answers.tracked_intent(each, own)) for each, own in together(core, intent)]
+    tracked_intents = [(each, step_answers.tracked_intent(each, own)) for each, own in together(core, intent)]
     with_assets = by_asset or len(tracked_intents) > 1
     decided = [
         joint_decision.CoalitionAnswer(
-            each, tracked, answers.answer(each, tracked.intent.id, by_asset=with_assets)
+            each, tracked, step_answers.answer(each, tracked.intent.id, by_asset=with_assets)
         )
         for each, tracked in tracked_intents
     ]
     # One answer is its own meet.
     met = decided[0].answer if len(decided) == 1 else _carried_out(decided, by_asset=by_asset)
     met = replace(met, governed_inputs=_inputs_verified(decided))
-    return _with_sealed(met, decided) if met.outcome in answers.PERMITTED else met
+    return _with_sealed(met, decided) if met.outcome in step_answers.PERMITTED else met
 
 
 def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.CoalitionAnswer]) -> StepAnswer:
@@ -192,7 +192,7 @@ def _carried_out(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset:
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
         withdraw_undecided([(each.core, each.tracked.intent.id) for each in decided])
-    if met.outcome not in answers.PERMITTED:
+    if met.outcome not in step_answers.PERMITTED:
         return met
     for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
         decision.core.request(PermitNarrowed(decision.tracked.intent.id, claims))

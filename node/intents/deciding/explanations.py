@@ -40,11 +40,11 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.code import needs_told
 from comity.node.facts.evidence import foreseen
+from comity.node.facts.step_answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.undeclared_columns import with_ended
 from comity.node.intents.deciding.joint_decision import distinct, met_outputs
 from comity.node.intents.drafting.column_notes import with_notes

@@ -16,7 +16,7 @@ from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
-from comity.node.facts.answers import PERMITTED, UNSETTLED, WITHDRAWN
+from comity.node.facts.step_answers import PERMITTED, UNSETTLED, WITHDRAWN
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Claim, ItemClass
 from comity.protocol.bodies.outcome import (

@@ -17,8 +17,8 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
 from comity.node.core.intent_state import decode_state
-from comity.node.facts.answers import tracked_intent
 from comity.node.facts.assets import asset_id
+from comity.node.facts.step_answers import tracked_intent
 from comity.node.intents.deciding.filing import may_begin, resumable
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Share

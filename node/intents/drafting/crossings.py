@@ -22,13 +22,13 @@ from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.invalidation import against
-from comity.attestation.machines.vouching import VoucherChecker, stated
+from comity.attestation.machines.voucher_signing import VoucherChecker, stated
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Request
 from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.vouching import carried_from, lets_enter, recognitions_in
+from comity.node.core.voucher_state import carried_from, lets_enter, recognitions_in
 from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.sealing import seals

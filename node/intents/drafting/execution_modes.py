@@ -18,9 +18,9 @@ from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_state
-from comity.node.facts.answers import PERMITTED
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.evidence import foreseen
+from comity.node.facts.step_answers import PERMITTED
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
 from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of

@@ -22,14 +22,14 @@ from comity.node.client.launch_forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.answers import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.facts.evidence import has_device
+from comity.node.facts.step_answers import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.intents.deciding.decisions import answer, submit
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
 from comity.node.intents.drafting.shares import CoalitionDraft, drafted, is_under_observation
-from comity.node.intents.runs import holding_runs
+from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.writing.encoding import pack
 from comity.protocol.writing.identifiers import sha256
@@ -218,7 +218,7 @@ def explain_unit(
 
 def standing_of(core: CoalitionCore, run: str) -> RunStanding:
     """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
-    held = holding_runs.standing_of(core, run)
+    held = held_run_updates.standing_of(core, run)
     if held is not None:
         return held
     steps: dict[str, StepAnswer] = {}

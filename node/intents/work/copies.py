@@ -24,7 +24,7 @@ from comity.attestation.machines.releasing import (
 )
 from comity.attestation.policy.releases import checks_versions
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
-from comity.node.clearance.copies import copy_causes, copy_request, results_in
+from comity.node.clearance.copy_status import copy_causes, copy_request, results_in
 from comity.node.clearance.request import Request, UnmetCondition
 from comity.node.client.forms import GovernanceForm, PublishedForm
 from comity.node.client.governance_forms import (

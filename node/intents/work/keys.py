@@ -21,14 +21,13 @@ from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.machines.records_for_ask import authorities, within
 from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
-from comity.node.clearance.copies import reason_of
+from comity.node.clearance.copy_status import reason_of
 from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of
 from comity.node.client.forms import StartAnswer, StartForm
 from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.results import VersionRecord
@@ -38,6 +37,7 @@ from comity.node.facts.sealing import (
     sealed_outputs,
     with_same_bytes,
 )
+from comity.node.facts.step_answers import PERMITTED
 from comity.node.facts.versions import held_version
 from comity.node.home import data_keys
 from comity.node.home.home import Home

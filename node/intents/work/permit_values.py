@@ -16,8 +16,8 @@ from comity.node.client.problems import Refused
 from comity.node.client.value_forms import ListedValues, PermitValues, key_id
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
-from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import governance_in
+from comity.node.facts.step_answers import PERMITTED
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions

@@ -12,8 +12,8 @@ from comity.attestation.judgement.claims import causes_in, read_version
 from comity.node.client.forms import InputRead, RefusalAnswer, RefusalForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.answers import is_of_copy
 from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.step_answers import is_of_copy
 from comity.node.messages.sentences import with_columns
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Actuation

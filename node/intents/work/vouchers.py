@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal
 
-from comity.attestation.machines.vouching import decline_of, word_on
+from comity.attestation.machines.voucher_signing import decline_of, word_on
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.request import Request
 from comity.node.core.core import CoalitionCore

@@ -13,7 +13,7 @@ from comity.attestation.policy.annotations import ANNOTATIONS, MODES
 from comity.attestation.policy.lint import LIFTED_BY
 from comity.attestation.policy.obligation_lint import OBLIGATIONS
 from comity.attestation.policy.rules import schema_text
-from comity.node.coalition.governance_forms import (
+from comity.node.coalition.policy_file_keys import (
     AssetEntry,
     ClassEntry,
     PolicyFile,

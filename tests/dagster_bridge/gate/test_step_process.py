@@ -32,7 +32,7 @@ NOT_NEEDED = (
     "comity.protocol.writing.envelope",
     "comity.protocol.bodies.execution",
     "comity.protocol.bodies.governance",
-    "comity.steps.permits.column_copies",
+    "comity.steps.permits.copy_matching",
     "comity.steps.storage.disk.asset_folder",
     "comity.steps.storage.exchange.partner_copies",
 )

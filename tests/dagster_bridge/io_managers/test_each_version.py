@@ -17,7 +17,7 @@ from api_calls import approver, equip, submit_record
 from comity.attestation.machines.releasing import agreement, version_agreement
 from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
 from comity.node.client import NodeClient, ReleaseForm, TermForm, VerificationForm
-from comity.node.maintenance.pruning import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
 from comity.node.signing.hand import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.writing.body_decoding import decode_body

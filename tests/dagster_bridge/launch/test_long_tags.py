@@ -13,7 +13,7 @@ import dagster as dg
 import pytest
 
 from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
-from comity.dagster_bridge.launch.report import HELD_SINCE_TAG
+from comity.dagster_bridge.launch.run_tags_and_log import HELD_SINCE_TAG
 from comity.node.client import RunStanding, StepAnswer, StepForm, TermForm
 from comity.node.launching.ticket_tags import PART_CHARACTERS, TICKET_TAG, ticket_in, ticket_tags
 from fake_node import FakeNode, deferred, execute, fake_home, refused

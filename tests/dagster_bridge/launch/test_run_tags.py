@@ -11,7 +11,7 @@ import pytest
 
 from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep
 from comity.dagster_bridge.launch.narrowing import parts_of
-from comity.dagster_bridge.launch.report import TAG_BYTES_MAX, runs_named
+from comity.dagster_bridge.launch.run_tags_and_log import TAG_BYTES_MAX, runs_named
 from comity.node.client import TermForm, continuation_of
 from fake_node import FakeNode, execute, fake_home, refused, restricted
 from launching import launching

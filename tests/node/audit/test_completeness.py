@@ -14,10 +14,10 @@ from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.attestation.logs.origins import signed_checkpoint
 from comity.attestation.logs.tree import GrowingTree, consistency_proof
 from comity.attestation.logs.witness import two_histories
-from comity.node.audit import report, sources
+from comity.node.audit import row_writing, sources
 from comity.node.core.cosigning import certificates
 from comity.node.core.own_log import write_control
-from comity.node.maintenance.pruning import open_store, plan
+from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.limits import LATE_S
@@ -137,11 +137,11 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
-    copy, matters = clinic.copy(place), report.found.matters
+    copy, matters = clinic.copy(place), row_writing.found.matters
     (refused,) = (row["record"] for row in rows_of(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
-            report.found, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
+            row_writing.found, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
         )
         assert is_missing(copy.audit(status=1)[1], "No row shows refusal", clinic.refusal)
     folder, _ = copy.audit()

@@ -12,8 +12,8 @@ from comity.node.audit.log_writing import LogWriter
 from comity.node.core.own_log import controls
 from comity.node.home.home import NODE_KEY, Home
 from comity.node.home.keystore import load_seed
-from comity.node.maintenance.audit_mode import follow_audit_mode
-from comity.node.maintenance.pruning import open_store, plan
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode
+from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.node.store.scan import Scan
 from comity.protocol.writing.toml_values import date_of

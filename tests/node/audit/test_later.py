@@ -11,7 +11,7 @@ import pytest
 
 from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
-from comity.node.audit import report, rows_v1, sources, statement
+from comity.node.audit import row_writing, rows_v1, sources, statement
 from comity.node.audit.log_writing import LogWriter
 from comity.node.audit.rows import Row, in_words
 from comity.node.audit.rows_from_records import Matter
@@ -148,7 +148,7 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
     text = (place / "report/report.html").read_text()
     assert "Its key counts as stolen since" in text
     assert "anna" not in text + json.dumps(listed)
-    cheated = signed_again(place / "report", north, report.LINES, "stolen_since=", "known_since=")
+    cheated = signed_again(place / "report", north, row_writing.LINES, "stolen_since=", "known_since=")
     assert "found_since" in comity("verify", cheated, status=1).errors
 
 

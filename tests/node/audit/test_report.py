@@ -25,7 +25,7 @@ from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
 from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
 from comity.node.core import peer_requests
-from comity.node.maintenance.pruning import open_store, plan
+from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.stopped import prune_stopped
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
-from comity.node.facts.audit_mode import AuditMode
+from comity.node.facts.audit_mode_records import AuditMode
 from comity.node.store.history import as_stored
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.bodies.execution import Observation

@@ -17,7 +17,7 @@ from comity.node.clearance.table import TABLE
 from comity.node.client import NodeError, StartForm
 from comity.node.client.forms import VerificationForm
 from comity.node.clock import SystemClock
-from comity.node.core.worker import Worker
+from comity.node.core.worker_thread import Worker
 from comity.protocol.errors import LocalProtocolError
 from nodes import still
 from scripted import _CODE, make

@@ -11,7 +11,7 @@ import trio
 
 from api_calls import make, solo, step, submit
 from comity.node.client import VerificationForm
-from comity.node.home.workers import issue, list_tokens
+from comity.node.home.worker_tokens import issue, list_tokens
 from command_line import Said, comity
 from houses import RunningHouse
 from world import NORTH

@@ -14,7 +14,7 @@ from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsF
 from comity.node.core import code_notes
 from comity.node.home.home import Home
 from comity.node.intents import submissions
-from comity.node.maintenance.pruning import open_store, plan
+from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.signing import code
 from comity.node.signing.hand import now
 from comity.steps.evidence.checkout import sources_in

@@ -14,7 +14,7 @@ from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.core import service
 from comity.node.home.home import Home
-from comity.node.home.restores import undone
+from comity.node.home.restore_note import undone
 from comity.node.signing.hand import now
 from comity.node.subjects.subject_client import permit_values
 from comity.protocol.writing.identifiers import sha256

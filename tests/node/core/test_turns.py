@@ -13,9 +13,9 @@ import trio
 import trio.testing
 
 from comity.node.core import service as service_module
-from comity.node.core import worker as worker_module
+from comity.node.core import worker_thread as worker_module
 from comity.node.core.service import Service
-from comity.node.core.worker import Worker
+from comity.node.core.worker_thread import Worker
 from memory_store import MemoryStore
 
 T = TypeVar("T")

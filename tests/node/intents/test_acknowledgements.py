@@ -15,8 +15,8 @@ from comity.attestation.machines.acknowledger import acknowledge, reach_of
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Selection
 from comity.node.facts import record_lookup, revocations
+from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
-from comity.node.views import lists
 from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, SUBJECTS_MAX
 from comity.protocol.writing.envelope import SignedRecord
@@ -53,7 +53,7 @@ def row(node: RunningNode, record: SignedRecord) -> object:
     return next(
         (
             each
-            for each in lists.revocations(node.core, Selection()).rows
+            for each in api_listings.revocations(node.core, Selection()).rows
             if each["record"] == record.id.hex()
         ),
         None,

@@ -29,10 +29,10 @@ from comity.node.client import (
     TermForm,
     WithdrawalForm,
 )
-from comity.node.facts.held_runs import UNHEARD_S_MAX, HeldRun, held_runs
+from comity.node.facts.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
 from comity.node.facts.run_signing import signable
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
-from comity.node.intents.runs.holding_runs import remember, standing_of
+from comity.node.intents.runs.held_run_updates import remember, standing_of
 from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.store.rows import IntentRow, RunRow

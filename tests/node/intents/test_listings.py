@@ -9,7 +9,7 @@ from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.notify.watch import NEWEST, stamp
 from comity.node.page import views as page_views
-from comity.node.views import lists, paging
+from comity.node.views import api_listings, paging
 from comity.node.views import node_state as views
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import Revocation
@@ -51,7 +51,7 @@ def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     _, core, own = flooded()
     decided = {row["decision"] for row in views.decisions(core)}
     shown: Any = page_views.decided(core)["rows"]
-    taken_back = {row["record"] for row in lists.revocations(core, Selection()).rows}
+    taken_back = {row["record"] for row in api_listings.revocations(core, Selection()).rows}
     assert len(shown) == page_views.DECIDED_MAX
     for record in own:
         if record.header.kind == "refusal":

@@ -13,15 +13,15 @@ import trio.testing
 from rich.console import Console
 
 from comity.node.cli.rules.audit_mode import say_report
-from comity.node.client.audit_mode import EVERYTHING, Observed
+from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding.decisions import submit
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import is_observed
-from comity.node.intents.runs.audit_mode import DAYS_KEPT, AuditModeCounter, note_alive
-from comity.node.intents.runs.holding_runs import remember
+from comity.node.intents.runs.audit_mode_counting import DAYS_KEPT, AuditModeCounter, note_alive
+from comity.node.intents.runs.held_run_updates import remember
 from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
 from comity.node.views.audit_mode_report import report
 from comity.node.views.uses import Period, uses

@@ -9,10 +9,10 @@ import trio
 
 from comity.node.client.forms import CheckForm, OutputForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.facts import answers
+from comity.node.facts import step_answers
 from comity.node.intents.deciding import decisions
-from comity.node.intents.runs import holding_runs
-from comity.node.intents.runs.holding_runs import WAITED_FOR_S, withdraw_overtaken
+from comity.node.intents.runs import held_run_updates
+from comity.node.intents.runs.held_run_updates import WAITED_FOR_S, withdraw_overtaken
 from comity.node.intents.work import verifications
 from comity.node.store.rows import Head
 from comity.protocol.writing.identifiers import sha256
@@ -49,7 +49,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         form = LaunchForm(
             "dagster", "run-2", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])], holds=True
         )
-        holding_runs.remember(node.core, form, [(form.steps[0], held)])
+        held_run_updates.remember(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
         autojump.jump(WAITED_FOR_S)
         # Somebody runs it again once it is approved.
@@ -59,8 +59,8 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         # A held run is asked for anew by its queue, and a program may still wait for the late one.
         assert await withdrawn(node) == [asked.intent]
         assert standing(node, late.intent) == standing(node, held.intent) == "deferred"
-        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [answers.WITHDRAWN]
-        assert answers.WITHDRAWN.message == "the intent was revoked"
+        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [step_answers.WITHDRAWN]
+        assert step_answers.WITHDRAWN.message == "the intent was revoked"
         assert await withdrawn(node) == []
 
 
@@ -91,13 +91,13 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
         asked = await submit(node, world, step("pooled", credential=brief.id.hex()))
         assert standing(node, asked.intent) == "deferred"
         form = LaunchForm("dagster", "run-1", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])])
-        holding_runs.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
-        stands = holding_runs.standing_of(node.core, "run-1")
+        held_run_updates.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
+        stands = held_run_updates.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
         autojump.jump(2 * WAITED_FOR_S)
         # Its queue asks for it anew, under what is valid now.
-        stands = holding_runs.standing_of(node.core, "run-1")
+        stands = held_run_updates.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "ready"
         node.store.forget_run("run-1")

@@ -29,7 +29,7 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
-from comity.node.facts.answers import reason_of
+from comity.node.facts.step_answers import reason_of
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting import credentials_and_tickets

@@ -19,7 +19,7 @@ import trio
 from api_calls import equip, released, submit_record
 from comity.node.api.socket_server import open_socket
 from comity.node.client import NodeClient
-from comity.node.client.audit_mode import EVERYTHING, Observed
+from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.home.config import read_config, write_config

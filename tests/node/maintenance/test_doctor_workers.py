@@ -20,7 +20,7 @@ from comity.node.home.address import host_and_port
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files
-from comity.node.home.workers import issue
+from comity.node.home.worker_tokens import issue
 from comity.node.maintenance.config_check import check_home
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination
 from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers

@@ -20,7 +20,7 @@ from agents import agent, serving
 from comity.node.clock import SystemClock
 from comity.node.fates import FILES, TABLES, fate_of
 from comity.node.home.home import Home, SubPath
-from comity.node.maintenance.pruning import carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
 from comity.node.stopped import stopped_node
 from comity.node.store.queries import Store
 from home_contents import files_in, tables_in, without_fate

@@ -13,7 +13,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.releasing import release
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.pruning import Plan, carry_out, open_store, plan
+from comity.node.maintenance.pruning_plan import Plan, carry_out, open_store, plan
 from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
 from comity.node.views.uses import Period, uses

@@ -29,9 +29,9 @@ from browser import Browsers
 from comity.node.client.problems import Refused
 from comity.node.home.config import GOOGLE, Config, read_config
 from comity.node.home.home import Home
-from comity.node.home.login_provider import ANSWER_BYTES_MAX, Provider, ProviderError
+from comity.node.home.oidc_client import ANSWER_BYTES_MAX, Provider, ProviderError
 from comity.node.home.private_files import write_file
-from comity.node.page.logins import THREADS_MAX, TICKET_S, Logins
+from comity.node.page.login_flow import THREADS_MAX, TICKET_S, Logins
 from comity.node.page.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, Sessions
 from comity.protocol.errors import ConfigError
 from command_line import comity

@@ -24,7 +24,7 @@ from comity.node.store import notes
 from comity.node.store.queries import Store
 from comity.node.store.rows import Cursor
 from comity.node.telemetry.systemd import Readiness
-from comity.node.views import lists
+from comity.node.views import api_listings
 from comity.node.views.uses import Period, uses
 from comity.node.views.why import why
 from comity.protocol.bodies.execution import Item, ItemClass
@@ -122,13 +122,13 @@ def test_nothing_is_forgotten_behind_newer_intents(
     store.put(north.intent("plain/other", at=START + 9, run=f"other-{n}") for n in range(510))
     for name, intent in (("plain/days@2", daily[0]), ("plain/b", work.intent), ("the-seco", work.intent)):
         assert [each["intent"]["intent"] for each in why(core, name)["intents"]] == [intent.id.hex()]
-    (row,) = lists.intents(core, Selection(asset="plain/b")).rows
+    (row,) = api_listings.intents(core, Selection(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    (row,) = lists.decisions(core, Selection(asset="plain/b")).rows
+    (row,) = api_listings.decisions(core, Selection(asset="plain/b")).rows
     assert row["intent"] == work.intent.id.hex()
-    pages = [lists.intents(core, Selection(asset="plain/days"))]
+    pages = [api_listings.intents(core, Selection(asset="plain/days"))]
     while pages[-1].next:
-        pages.append(lists.intents(core, Selection(asset="plain/days", before=pages[-1].next)))
+        pages.append(api_listings.intents(core, Selection(asset="plain/days", before=pages[-1].next)))
     assert [row["intent"] for page in pages for row in page.rows] == [each.id.hex() for each in daily[::-1]]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.store import statements
+from comity.node.store import sql_statements
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
 from comity.protocol.writing.identifiers import sha256
@@ -23,7 +23,7 @@ def path(tmp_path: Path) -> Path:
 
 def all_statements(store: Store) -> list[str]:
     """Every statement. Those with optional conditions are as the store's methods complete them."""
-    written = [text for name, text in vars(statements).items() if name.isupper() and name[0] != "_"]
+    written = [text for name, text in vars(sql_statements).items() if name.isupper() and name[0] != "_"]
     asked: list[str] = []
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(store, "_rows", lambda query, **_: asked.append(query) or [])
@@ -84,8 +84,8 @@ def test_no_query_reads_a_whole_table(path: Path) -> None:
         "SCAN withheld USING INDEX sqlite_autoindex_withheld_1",
     }
     whole = {(sql, step) for sql, plan in plans.items() for step in plan} - {
-        (statements.LAST_ROW, "SEARCH records"),
-        (statements.LAST_LEAF, "SEARCH leaves"),
+        (sql_statements.LAST_ROW, "SEARCH records"),
+        (sql_statements.LAST_LEAF, "SEARCH leaves"),
     }
     assert [
         (sql, step)

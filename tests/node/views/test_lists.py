@@ -14,7 +14,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.views import lists, paging
+from comity.node.views import api_listings, paging
 from comity.node.views.paging import LISTED_MAX, Filter, page_of_records
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
@@ -54,10 +54,10 @@ def revocation(author: Organization, number: int, at: int) -> SignedRecord:
 
 def read_to_end(core: CoalitionCore, wanted: Selection) -> list[str]:
     """The decisions of all pages from a selection on."""
-    page = lists.decisions(core, wanted)
+    page = api_listings.decisions(core, wanted)
     found = [row["decision"] for row in page.rows]
     while page.next:
-        page = lists.decisions(core, Selection(before=page.next, limit=wanted.limit))
+        page = api_listings.decisions(core, Selection(before=page.next, limit=wanted.limit))
         found += [row["decision"] for row in page.rows]
     return found
 
@@ -68,7 +68,7 @@ def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
     # Several have the same second.
     old = [refusal(world[NORTH], n, START + n // 7) for n in range(LISTED_MAX + 50)]
     core.admit([*old, refusal(world[SOUTH], 0, START)])
-    first = lists.decisions(core, Selection(limit=30))
+    first = api_listings.decisions(core, Selection(limit=30))
     assert len(first.rows) == 30
     core.admit([refusal(world[NORTH], n, START + 1_000 + n) for n in range(1_000, 1_040)])
     rest = read_to_end(core, Selection(before=first.next, limit=30))
@@ -82,14 +82,14 @@ def test_the_first_page_leaves_nothing_out_without_a_word() -> None:
     core = still(world, NORTH)
     few = [refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX - 1)]
     core.admit([*few, refusal(world[SOUTH], 0, START)])
-    assert lists.decisions(core, Selection()).next == ""
-    assert lists.decisions(core, Selection()).left_out == 0
+    assert api_listings.decisions(core, Selection()).next == ""
+    assert api_listings.decisions(core, Selection()).left_out == 0
     core.admit([refusal(world[NORTH], n, START + n) for n in range(LISTED_MAX, LISTED_MAX + 9)])
-    page = lists.decisions(core, Selection())
+    page = api_listings.decisions(core, Selection())
     assert len(page.rows) == LISTED_MAX
     assert page.left_out == 9
     some = Selection(since=START + 10, limit=4)
-    assert lists.decisions(core, some).left_out == LISTED_MAX + 9 - 1 - 10 - 4
+    assert api_listings.decisions(core, some).left_out == LISTED_MAX + 9 - 1 - 10 - 4
     assert sorted(read_to_end(core, Selection())) == sorted(
         record.id.hex() for record in core.store.of_kind("refusal")
     )
@@ -111,7 +111,7 @@ def test_revocations_are_chosen_by_the_credential_that_they_name() -> None:
         (Selection(data_class="data-protection-officer"), {b}),
         (Selection(data_class="data-steward", person="operator/b"), set()),
     ):
-        assert {row["record"] for row in lists.revocations(core, wanted).rows} == records, wanted
+        assert {row["record"] for row in api_listings.revocations(core, wanted).rows} == records, wanted
 
 
 def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
@@ -131,11 +131,11 @@ def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
     assert governance.bundles[0].policy == anew
 
     def runs(data_class: str) -> list[str]:
-        return [row["run"] for row in lists.intents(core, Selection(data_class=data_class)).rows]
+        return [row["run"] for row in api_listings.intents(core, Selection(data_class=data_class)).rows]
 
     assert (runs("health"), runs("plain")) == (["run-2", "run-1"], ["run-3"])
-    assert len(lists.decisions(core, Selection(data_class="health")).rows) == 1
-    assert lists.decisions(core, Selection(data_class="plain")).rows == []
+    assert len(api_listings.decisions(core, Selection(data_class="health")).rows) == 1
+    assert api_listings.decisions(core, Selection(data_class="plain")).rows == []
 
 
 def of_both_kinds(core: CoalitionCore, wanted: Selection) -> Listed:
@@ -147,7 +147,7 @@ def of_both_kinds(core: CoalitionCore, wanted: Selection) -> Listed:
     return page_of_records(core, ("refusal", "revocation"), Filter.of(core, wanted), row)
 
 
-@pytest.mark.parametrize("entries", [of_both_kinds, lists.revocations])
+@pytest.mark.parametrize("entries", [of_both_kinds, api_listings.revocations])
 def test_all_pages_together_have_every_entry_of_each_member_once(
     entries: Callable[[CoalitionCore, Selection], Listed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +160,7 @@ def test_all_pages_together_have_every_entry_of_each_member_once(
         taken_back = [revocation(world[member], n, at + n) for n in range(count)]
         refused = [refusal(world[member], n, at + 500 + n) for n in range(count)]
         core.admit([*taken_back, *refused])
-        return taken_back if entries is lists.revocations else [*taken_back, *refused]
+        return taken_back if entries is api_listings.revocations else [*taken_back, *refused]
 
     old = [*written(NORTH, 1, START), *written(SOUTH, 30, START), *written(INSTITUTE, 30, START + 5_000)]
     page = entries(core, Selection())

@@ -12,8 +12,8 @@ from rich.console import Console
 from comity.node.cli.provenance import lineage as cli_lineage
 from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
+from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
-from comity.node.views import lists
 from nodes import RunningNode, running
 from stepping import make, step, submit
 from world import NORTH, SOUTH, World
@@ -83,11 +83,11 @@ async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: tr
     async with running(world) as nodes:
         north = nodes[NORTH]
         made = await chain(north, world, 250)
-        page = lists.lineage(north.core, made[-1], Selection(asset="plain/*"))
+        page = api_listings.lineage(north.core, made[-1], Selection(asset="plain/*"))
         assert (len(page["actuations"]), page["left_out"], page["complete"]) == (200, 50, False)
-        rest = lists.lineage(north.core, made[-1], Selection(asset="plain/*", before=page["next"]))
+        rest = api_listings.lineage(north.core, made[-1], Selection(asset="plain/*", before=page["next"]))
         assert (len(rest["actuations"]), rest["left_out"], rest["next"]) == (50, 0, "")
         found = [row["actuation"] for row in (*page["actuations"], *rest["actuations"])]
         assert found == [each.hex() for each in reversed(made)]
         for nothing in ({"asset": "x"}, {"outcome": "restrict"}, {"member": SOUTH}, {"data_class": "x"}):
-            assert lists.lineage(north.core, made[-1], Selection(**nothing))["actuations"] == []
+            assert api_listings.lineage(north.core, made[-1], Selection(**nothing))["actuations"] == []

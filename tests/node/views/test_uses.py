@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import nodes as nodes_of_tests
-from comity.node.client.audit_mode import Observed
+from comity.node.client.audit_mode_file import Observed
 from comity.node.client.forms import StartForm, TermForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.problems import Refused

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from comity.steps.permits import column_copies
-from comity.steps.permits.column_copies import LoadedColumns, matches
+from comity.steps.permits import copy_matching
+from comity.steps.permits.copy_matching import LoadedColumns, matches
 from comity.steps.tables.column_values import (
     columns_computed,
     columns_in_memory,
@@ -155,7 +155,7 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
 @pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
 @pytest.mark.parametrize("short", [0, N])
 def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
-    monkeypatch.setattr(column_copies, "CODES_MAX", short)
+    monkeypatch.setattr(copy_matching, "CODES_MAX", short)
     warned = {("email", "doubtful")} if name == "email" else set()
     assert compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name])) == warned
 
@@ -246,7 +246,7 @@ def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
 
 @pytest.mark.parametrize("cells_max", [0, 10**6])
 def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_max, monkeypatch):
-    monkeypatch.setattr(column_copies, "KEPT_CELLS_MAX", cells_max)
+    monkeypatch.setattr(copy_matching, "KEPT_CELLS_MAX", cells_max)
     frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
     loaded.add("people", columns_in_memory(frame, unchanging=True), {"email", "mobile"}.__contains__)
     frame.loc[:, "name"] = frame.email

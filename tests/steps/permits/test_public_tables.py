@@ -11,7 +11,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from comity.steps.permits.column_copies import LoadedColumns, matches
+from comity.steps.permits.copy_matching import LoadedColumns, matches
 from comity.steps.tables.column_values import columns_in_memory
 
 FOLDER = os.environ.get("COMITY_PUBLIC_TABLES", "")

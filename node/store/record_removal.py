@@ -19,7 +19,7 @@ from comity.node.fates import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
 from comity.node.store.rows import PRUNED, record_of
-from comity.node.store.statements import ABOUT, RECORD, narrowed
+from comity.node.store.sql_statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.writing.envelope import SignedRecord
 

@@ -28,7 +28,7 @@ from comity.attestation.machines.invalidation import VERSIONS_BACK_MAX
 from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, RELEASED_TO
 from comity.node.client.look_forms import LOOKED
 from comity.node.clock import SystemClock
-from comity.node.store.pruning import PrunedStore
+from comity.node.store.record_removal import PrunedStore
 from comity.node.store.rows import log_of
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.execution import Actuation, LaunchTicket, Observation

@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from comity.node.client.problems import Refused
-from comity.node.home.login_provider import RETURN_PATH, NotAllowedError, Person, Provider, ProviderError
+from comity.node.home.oidc_client import RETURN_PATH, NotAllowedError, Person, Provider, ProviderError
 from comity.node.page.sessions import SECRET_BYTES, Session, Sessions
 from comity.protocol.errors import ComityError
 

@@ -9,9 +9,9 @@ from typing import BinaryIO
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters as found
+from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.completeness import derive
-from comity.node.audit.findings import Findings
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
 from comity.node.audit.past_governance import PastGovernance

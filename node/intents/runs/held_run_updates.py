@@ -20,10 +20,9 @@ from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, Launch
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import is_overtaken
-from comity.node.facts.answers import UNGOVERNED, UNSETTLED, WITHDRAWN
 from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_challenged
-from comity.node.facts.held_runs import (
+from comity.node.facts.held_run_lookup import (
     UNHEARD_S_MAX,
     HeldRun,
     HeldStep,
@@ -33,6 +32,7 @@ from comity.node.facts.held_runs import (
     store_of_runs,
 )
 from comity.node.facts.intent_status import is_same_work
+from comity.node.facts.step_answers import UNGOVERNED, UNSETTLED, WITHDRAWN
 from comity.node.intents.deciding.decisions import answer
 from comity.node.intents.deciding.filing import withdraw
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen

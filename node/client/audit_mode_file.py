@@ -1,7 +1,7 @@
 """The assets in audit mode. Their steps run as before, and the node records how it would have decided on them.
 
 Commands write the wish into a file in the node's home. The node and the bridge read it for each step, so an end is in
-force at once. A beginning counts only when the node has signed it (`comity.node.maintenance.audit_mode`).
+force at once. A beginning counts only when the node has signed it (`comity.node.maintenance.audit_mode_signing`).
 """
 
 from __future__ import annotations
