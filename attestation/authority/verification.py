@@ -127,6 +127,9 @@ class KeyDirectory:
 def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False) -> AnyRecord:
     """Verify any record but an epoch, under a key of the directory or of the certificate that a ballot record encloses.
 
+    The record needs exactly one signature, by its author's key, whose role must be allowed to sign this kind.
+    Expired and revoked keys still verify: the judgement decides whether their records count.
+
     Args:
         verified_before: whether an earlier process of the same node verified exactly these bytes. Signatures, names
             and proofs are not verified again then.
@@ -218,11 +221,7 @@ def _require_signature(record: SignedRecord, signature: Signature, key: PublicKe
 
 
 def _require_names(record: SignedRecord, body: Form) -> None:
-    """Check the names and the key in a body.
-
-    A node certificate or credential must name a node or subject of the record's own member, and an admissible key. An
-    owner policy must have the name `owner`.
-    """
+    """Reject a misnamed owner policy, and a certificate or credential for another member or an inadmissible key."""
     if isinstance(body, OwnerPolicy) and record.header.name != OWNER_POLICY_NAME:
         detail = f"an owner policy is called {OWNER_POLICY_NAME}, not {record.header.name!r}"
         raise VerificationError("name_wrong", detail, record.id)
@@ -240,8 +239,9 @@ def _require_names(record: SignedRecord, body: Form) -> None:
 
 
 def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDirectory) -> None:
-    """Require that both records of a proof are genuine and contradict each other.
+    """Raise `proof_wrong` unless the two records in a proof of misbehaviour verify and contradict each other.
 
+    Both must be of the proof's coalition and of the kind that its rule is about, and must be its only subjects.
     A proof by a rule of a later version is not checked: the record is kept, but proves nothing here.
 
     Spec: docs/spec/accountability.md section 1.

@@ -51,8 +51,6 @@ OnProgress: TypeAlias = Callable[[str, int, int], object]
 
 
 class _CaseKey(NamedTuple):
-    """Everything that a case depends on."""
-
     intent: bytes
     ask: bytes
     epoch: bytes
@@ -132,8 +130,8 @@ def verify_bundle(
 
     Raises:
         DecodeError: the data is not a bundle.
-        VerificationError: a record is missing, surplus or invalid, two versions share a generation of a partition, or
-            a known engine does not reproduce a vote. The error names the record and the reason.
+        VerificationError: the chain lacks the epoch that the roots pin, a record is missing, surplus or invalid, two
+            versions share a generation of a partition, or a known engine does not reproduce a vote.
     """
     bundle = decode_bundle(data)
     epochs = _pinned_epochs(bundle, roots)
@@ -320,12 +318,11 @@ def _pinned_epochs(bundle: Bundle, roots: Roots) -> dict[bytes, EpochState]:
 
 
 def _epoch_chain(bundle: Bundle) -> tuple[EpochState, ...]:
-    """The epochs of the bundle, verified with the commits among its records."""
     return chain(bundle.epochs, (record for record in bundle.records if record.header.kind == "commit"))
 
 
 def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
-    """All records, verified under the keys of the chain."""
+    """Verify all records under the epochs' keys. Raise if one is rejected, or lacks the record that names its key."""
     holdings = Holdings({b"": max(Edition)}, examines=False)
     for state in epochs:
         holdings.adopt(state.verified.record, commits=state.commits)
@@ -427,7 +424,11 @@ def _check_record(
     epochs: dict[bytes, EpochState],
     certificates: Certificates,
 ) -> None:
-    """Check a record by the rules of its kind, against the records that it depends on."""
+    """Raise a `VerificationError` unless the records behind a record justify it. Kinds not named here always pass.
+
+    A permit or refusal needs a quorum's supporting votes on the requester's ask. A start needs its member's unexpired
+    permit for that intent. An actuation (an output's record) must keep to a valid permit, and have promoted inputs.
+    """
     body = record.body
     match body:
         case Permit() | Refusal():
@@ -488,9 +489,9 @@ def _rejudge(
     engines: Mapping[bytes, Edition],
     progress: OnProgress,
 ) -> tuple[int, str]:
-    """Judge again every vote that the targets rest on.
+    """Judge again the votes that the targets rest on. Raise a `VerificationError` if a vote is not reproduced.
 
-    Returns the number of votes that were judged, and the reason if some were not.
+    The first vote by an unknown engine ends the check without an error. Returns the number judged, and why it stopped.
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     judged: _JudgedCases = {}
@@ -539,13 +540,11 @@ def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], gove
 def read_unpinned(
     data: bytes, edition: Edition = Edition.FOURTH
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, Governance]]:
-    """The records of a bundle that is trusted by other means, verified, and the governance of its epochs.
-
-    Args:
-        edition: the edition whose rules the governance uses.
+    """The records of a bundle that is trusted by other means, and its epochs' governance by the rules of `edition`.
 
     Raises:
-        DecodeError, VerificationError: as `verify_bundle`.
+        DecodeError, VerificationError: an epoch or record is malformed, missing, surplus or does not verify. No roots
+            are compared, no permit is checked against its votes, and no vote is judged again.
     """
     bundle = decode_bundle(data)
     epochs = {state.id: state for state in _epoch_chain(bundle)}

@@ -81,10 +81,7 @@ from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputReading:
-    """The result of reading one input: the input, its state's canonical bytes, and the findings about it.
-
-    If the input cannot be used, `usable` is None, and the findings say what is wrong or missing.
-    """
+    """One input and its state's canonical bytes. If `usable` is None, the findings say what is wrong or missing."""
 
     usable: Input | None
     state: bytes
@@ -113,9 +110,11 @@ class _CaseFacts:
 
 
 def judge(case: Case) -> Judgement | Fault:
-    """Judge an ask.
+    """Judge an ask: execute, restrict, defer or refuse each class (group of like outputs) of its intent.
 
-    Returns the content of the vote, or a fault if this voter has to abstain.
+    If adverse records such as revocations count, the ask is judged without and with them, and only what both
+    judgements allow is allowed. A class is refused if its output could not record all its obligations.
+    Returns the content of the vote, or a fault if a policy cannot be evaluated. The voter then abstains.
     """
     alone = _judge_once(case, NOTHING)
     if isinstance(alone, Fault):
@@ -157,7 +156,7 @@ def _counted_statements(facts: _CaseFacts, group: ItemClass) -> CountedStatement
 
 
 def _expires(case: Case, adverse: AdverseEffects) -> int:
-    """The lease ends with the first credential, ticket, approval, consent or voucher that was relied on or added."""
+    """A vote ends after `LEASE_S`, or when the intent, its key or a supporting record ends. Past ends are ignored."""
     t = case.ask.body.t
     records = (*case.relied.values(), *adverse.added.values())
     ends = [t + LEASE_S, case.intent.body.expires]
@@ -179,7 +178,7 @@ def _expires(case: Case, adverse: AdverseEffects) -> int:
 
 
 def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> ClassWorking:
-    """The meet of judging without and with the adverse records; the state follows the ask alone.
+    """Allow only what is allowed both without adverse records (`alone`) and with them. State and weight ignore them.
 
     The owners to be heard are those of both judgements: an owner that withdrew a standing consent is heard again.
     """
@@ -440,7 +439,7 @@ def _outcome(
     unvouched: list[Finding],
     group: ItemClass,
 ) -> Outcome:
-    """The outcome that allows only what every finding and every policy allows."""
+    """Allow only what all findings and policies allow. A deferral also says why approvals or vouchers did not count."""
     full = full_extent(len(group.items), len(group.columns))
     outcome = findings.outcome(full)
     for working in evaluations:
@@ -456,7 +455,11 @@ def _outcome(
 def _with_column_classes(
     facts: _CaseFacts, request: BundleRequest, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Add the classes that the columns have or inherit to the state. Lower the outcome if they do not fit."""
+    """Add the classes that the columns have or inherit to the state.
+
+    Refuse if they are too many, or if the state cannot name the columns of a withheld class. Defer if a release that
+    lowered a class no longer counts (is `struck`).
+    """
     case, group = facts.case, request.group
     classes, problem = recorded(case, group, request.followed, outcome)
     if facts.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
@@ -471,10 +474,7 @@ def _with_column_classes(
 
 
 def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Iterator[Finding]:
-    """Refuse or defer an output if one of its parents is refused or deferred.
-
-    A parent is an output of the same intent that this output is made from. It has to come earlier in the intent.
-    """
+    """Pass on the refusal or deferral of a parent: an earlier output of the intent that this output is made from."""
     if any(position >= index for position in group.parents):
         yield refuse("lineage_wrong", asset=group.asset)
     for parent in parents:
@@ -523,7 +523,10 @@ def _compact(working: ClassWorking) -> ClassWorking:
 
 
 def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Finding]:
-    """Check that only the writer makes an asset, each partition once, within the bounds of its credential."""
+    """Refuse unless the asset's writer makes it, each partition and column once, within the bounds of its credential.
+
+    Also refuse a crossing (another coalition's input) that understates its voucher or names another member's asset.
+    """
     case = facts.case
     intent = case.intent
     findings = list(crossing_findings(case, group))
@@ -550,7 +553,6 @@ def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Fin
 
 
 def _asset_rules(case: Case, asset: str) -> list[AssetRule]:
-    """The rule for an asset from each policy of the epoch that has one."""
     rules = (bundle.rule_for(asset) for bundle in case.governance.bundles)
     return [rule for rule in rules if rule is not None]
 
@@ -575,7 +577,6 @@ def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list
 
 
 def _input_states(facts: _CaseFacts, input_ids: Iterable[bytes]) -> frozenset[bytes]:
-    """The encoded governance states of the usable inputs among these."""
     readings = (_read_input_cached(facts, input_id) for input_id in input_ids)
     return frozenset(reading.state for reading in readings if reading.usable is not None)
 
@@ -655,7 +656,6 @@ def _input_checks(facts: _CaseFacts, inputs: list[Input]) -> frozenset[str]:
 
 
 def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
-    """Whether a record's author is a member with a key in force, and the record has not expired."""
     not_after = getattr(record.body, "not_after", 0)
     return (
         record.root_key in epoch.organization_keys(record.member)
@@ -665,7 +665,6 @@ def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
 
 
 def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
-    """Defer an intent whose weight is below the highest minimum of the policies."""
     if facts.case.granted.weight:
         return []
     weight_min = max((bundle.policy.weight_min for bundle in facts.case.governance.bundles), default=0)
@@ -678,7 +677,7 @@ def _weight_findings(facts: _CaseFacts, weight: int) -> list[Finding]:
 def _state(
     facts: _CaseFacts, request: BundleRequest, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
-    """The governance state of the output."""
+    """The output's state. It inherits its inputs' restrictions, from the third edition on without replacements."""
     intent = facts.case.intent
     # A replacement that is done says nothing about the data that are made from it.
     not_inherited = REPLACEMENTS if facts.case.governance.edition >= Edition.THIRD else ()

@@ -80,8 +80,6 @@ class _Rank(NamedTuple):
 
 
 class _VoteContent(NamedTuple):
-    """The parts of a vote that are equal among voters that agree."""
-
     engine: bytes
     working: bytes
     adverse: tuple[bytes, ...]
@@ -113,7 +111,10 @@ def countable(
 def vote_problem(
     vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
-    """Why a record is not a valid vote for this ask under this epoch, or None."""
+    """Why a record is not a valid vote for this ask under this epoch, or None. Its outcomes are not checked.
+
+    The epoch must have begun at t and accept the vote's engine. The voter must be a member, with a key in force at t.
+    """
     if not is_a(vote, Vote):
         return refuse("vote_wrong", id=short(vote.id))
     body = vote.body
@@ -158,6 +159,9 @@ def tally(
 ) -> Tally:
     """Decide what the votes in hand allow. Deterministic in the set of votes.
 
+    A quorum that refuses every class (group of outputs) is a refusal. Otherwise the result permits the most that one
+    quorum supports, together with the owners who must consent. If that is nothing, the ask is undecided.
+
     Args:
         discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
             nobody who holds the proof stops it. As owners these members are still heard.
@@ -195,7 +199,7 @@ def left_to_wait_for(
     epoch: EpochState,
     discounted: frozenset[str] = frozenset(),
 ) -> Undecided | None:
-    """The causes and needs of a partial permit, which leaves out some classes.
+    """The causes and needs to wait for, if outputs must be made together and a permit leaves out some classes of them.
 
     None if the permit covers all classes, or if one of its votes refuses a class that is left out.
     """
@@ -255,7 +259,7 @@ def _best_claim(
     silent: frozenset[str] = frozenset(),
     discounted: frozenset[str] = frozenset(),
 ) -> PermittedByQuorum | None:
-    """The most permissive claim that some quorum supports.
+    """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
 
     Args:
         quorum: how many of these votes are needed.
@@ -304,10 +308,13 @@ def _claim(
 ) -> PermittedByQuorum | None:
     """The claim that all of these votes support together; None if they support no class together.
 
+    A class (group of outputs) is claimed if all votes permit it with the same state, and its `live` owners, who must
+    consent, are among the voters. The claim has the items and columns that all allow, and the obligations of each.
+
     Args:
         distinct_votes: one vote from each bloc of votes with equal judgements.
         fulls: the full extent of each class.
-        quorum, silent, discounted: as in `_best_claim`.
+        silent, discounted: members that are assumed to agree, and members that do not count towards the quorum.
     """
     voters = {vote.member for vote in votes} | silent
     claims: list[Claim] = []
@@ -362,7 +369,6 @@ def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation,
 
 
 def _rank(permitted: PermittedByQuorum) -> _Rank:
-    """Rank a permit: more items, then higher modes, then more columns, then fewer obligations, then a later end."""
     return _Rank(
         items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),
         modes=sum(claim.mode.rank for claim in permitted.claims),
@@ -466,10 +472,7 @@ def permit_problem(
 
 
 def _permit_terms_problem(permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]) -> Finding | None:
-    """Why the claims of a permit are invalid even if every vote supports them, or None.
-
-    Checked are the order of the claims, the votes of live owners, the end of the permit and the number of restrictions.
-    """
+    """Refuse unsorted or repeated claims, a needed owner's missing vote, an end after a vote's, excess restrictions."""
     body = permit.body
     indices = [claim.index for claim in body.claims]
     if indices != sorted(set(indices)):
@@ -495,7 +498,6 @@ def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LE
 
 
 def _support_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
-    """Why a vote does not support every claim of a permit, or None."""
     for claim in permit.claims:
         if claim.index >= len(vote.body.judgements):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)

@@ -89,8 +89,6 @@ class VoucherEntry(NamedTuple):
 
 
 class _Arrival(NamedTuple):
-    """A record that waits in the queue of `Holdings.admit`."""
-
     record: SignedRecord
     source: str
     verified_before: bool
@@ -168,7 +166,7 @@ class Holdings:
     def adopt(
         self, record: SignedRecord, now: int | None = None, commits: Iterable[SignedRecord] = ()
     ) -> EpochState:
-        """Add the next epoch to the chain. If the chain is empty, the record has to be a genesis.
+        """Verify the next epoch, or first a genesis, and add it to the chain. A known epoch is only returned.
 
         Args:
             commits: commits of a ballot, beside those that are held.
@@ -177,7 +175,8 @@ class Holdings:
                 records.
 
         Raises:
-            VerificationError, DecodeError: the record is not the next epoch.
+            VerificationError, DecodeError: the record is not the next epoch, lacks a required signature or the commits
+                that chose it, or `EPOCHS_COMING_MAX` epochs already wait to begin.
         """
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
@@ -292,7 +291,7 @@ class Holdings:
     def governance_at(
         self, epoch: EpochState, judged_by: tuple[bytes, Edition] | None = None
     ) -> Governance | None:
-        """The governance under one epoch of the chain; None if its taxonomy or one of its policies is not held.
+        """An epoch with its taxonomy and compiled policies; None if one of them is not held or does not compile.
 
         Args:
             judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
@@ -338,7 +337,6 @@ class Holdings:
         return self.get(record_id) if record_id is not None else None
 
     def _body_of(self, form: type[B], digest: bytes) -> B | None:
-        """The taxonomy or policy with this digest."""
         record = self.with_body(KIND_OF[form], digest)
         return record.body if is_a(record, form) else None
 
@@ -354,11 +352,14 @@ class Holdings:
     ) -> Admission:
         """Verify and hold records, and then the parked records that waited for them.
 
+        A record is parked until its authority arrives: the certificate or credential for its key. Epochs, records of
+        other coalitions and records that fail a check are returned as rejected. Records in memory are skipped.
+
         Args:
             source: the sender of the records. If a source has too many parked records, its oldest are dropped.
             examined: skip the checks that the epoch's engines can read a record, and that binding rules compile.
                 An earlier process has made them. They are also skipped for records that this call unparks.
-            verified_before: as in `verify`.
+            verified_before: skip the checks of signatures, names and proofs, except for unparked records.
         """
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
@@ -470,7 +471,6 @@ class Holdings:
         return self._parking.wanted()
 
     def _hold(self, verified: AnyRecord) -> None:
-        """Keep a verified record in memory, and add it to the indexes for its kind."""
         header = verified.header
         if verified.record.kind.log_of(header.outcome) == "governance":
             self.state.add(verified)
@@ -519,9 +519,10 @@ class Holdings:
                 self._about.pop(subject, None)
 
     def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
-        """Look for earlier records that a record contradicts, and add it to the indexes.
+        """Index a record, and note its contradictions for a later proof of misbehaviour. The record stays held.
 
-        The indexes are those of launch tickets, proofs of misbehaviour and acknowledgements.
+        A key may sign one ask and one vote per intent and t (a round), and a member may promote one version per
+        generation of a partition (a slot).
         """
         round_ = round_of(verified)
         if round_ is not None:
@@ -548,7 +549,6 @@ class Holdings:
         return news
 
     def _note_contradiction(self, verified: AnyRecord, other: bytes) -> None:
-        """Note that a record contradicts the record with the id `other`, unless that is its own id."""
         if other != verified.id:
             pair = (min(verified.id, other), max(verified.id, other))
             self.put_back(verified.member, pair)

@@ -272,7 +272,6 @@ class Requester:
         return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
     def _remember(self, tracked: TrackedIntent) -> None:
-        """Keep an intent in memory while it is under way, or among the finished ones that were used last."""
         intent = tracked.intent.id
         if tracked.is_under_way():
             self._finished.pop(intent, None)
@@ -307,7 +306,10 @@ class Requester:
                 return self._tick(now)
 
     def _file_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
-        """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing."""
+        """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing.
+
+        The ask waits up to `EVIDENCE_WAIT_S` for announced evidence or vouchers. A rejected record raises its error.
+        """
         admission = self._holdings.admit((*event.offered, event.intent))
         if admission.rejected:
             _, error = admission.rejected[0]
@@ -343,7 +345,7 @@ class Requester:
         return (stored, *self._ask(now, tracked))
 
     def _take_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
-        """Take new evidence. A deferred intent is asked for again if that changes the own judgement."""
+        """Replace an intent's evidence. Ask again if the event demands it, or a waiting intent's judgement changes."""
         tracked = self.tracked(event.intent)
         if tracked is None or tracked.standing in ENDED:
             return ()
@@ -403,6 +405,7 @@ class Requester:
         return self._under_way.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
+        """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention."""
         tracked = self._tracked_of_ask(event.ask)
         if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
@@ -446,6 +449,9 @@ class Requester:
     def _conclude(self, now: float, tracked: TrackedIntent, *, waited: bool = False) -> tuple[Effect, ...]:
         """Settle an intent when no better result is possible, all members have answered, or the wait is over.
 
+        A quorum's refusal is final at once. Without a quorum for a permit or refusal, the intent is left waiting.
+        If its outputs must be made `together`, a partial permit counts only if its votes refuse an omitted output.
+
         Args:
             waited: whether the wait is over. Only `TimePassed` says so: this node may have judged for longer than the
                 wait, and the answers that arrived meanwhile come before that event.
@@ -483,8 +489,8 @@ class Requester:
     ) -> tuple[Effect, ...]:
         """Sign the permit, or wait briefly if a silent member could replace a contradicted vote or widen the claims.
 
-        Args:
-            is_final: whether all members have answered, or the wait is over.
+        A contradicted vote may be a lie: it differs from a group that must include an honest member. After the wait or
+        all answers (`is_final`), only such a vote delays the permit, while silent members get `BETTER_VOTES_S` to vote.
         """
         ask, epoch, votes = tracked.last_ask(), self._holdings.epoch, tuple(tracked.votes.values())
         suspects = contradicted(votes, epoch)
@@ -568,7 +574,7 @@ class Requester:
     def _defer(
         self, now: float, tracked: TrackedIntent, result: Undecided, quorum: int
     ) -> tuple[Effect, ...]:
-        """Let an undecided intent wait: `held` if fewer members than a quorum voted, otherwise `deferred`."""
+        """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires."""
         tracked.causes, tracked.needs = result.causes, result.needs
         if tracked.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
@@ -599,7 +605,6 @@ class Requester:
         return (*settled, *self._hear_next_batch(now))
 
     def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
-        """Whether the own organization's vote refuses a part of an intent that is undecided."""
         own_vote = tracked.votes.get(self._author.member)
         return own_vote is not None and any(
             judgement.outcome.mode == Mode.REFUSE for judgement in own_vote.body.judgements
@@ -647,17 +652,13 @@ class Requester:
         return tuple(effects)
 
     def _hear(self, now: float, tracked: TrackedIntent, reachable: set[str]) -> tuple[Effect, ...]:
-        """Ask again if new records change the judgement, a silent member is back, or the epoch has changed."""
         returned = self._count_returns(tracked, reachable)
         if returned or tracked.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, tracked):
             return self._ask_soon(now, tracked)
         return ()
 
     def _count_returns(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
-        """Count a return for each member that did not vote and is reachable again. Returns whether any was counted.
-
-        A member's return counts at most `RETURNS_MAX` times for one intent.
-        """
+        """Count a return for each member that did not vote and is reachable again. Returns whether any was counted."""
         silent = (set(self._holdings.epoch.members) - set(tracked.votes)) & reachable
         counted = {member for member in silent if tracked.returns.get(member, 0) < RETURNS_MAX}
         for member in counted:
@@ -665,7 +666,7 @@ class Requester:
         return bool(counted)
 
     def _judgement_changes(self, now: float, tracked: TrackedIntent) -> bool:
-        """Whether new records, favourable or adverse, change this organization's own judgement.
+        """Whether new records change this organization's own judgement. They count as a change if it cannot compare.
 
         Other members judge by the same function of the same records. Records that change nothing cause no ask, because
         the number of asks is limited. The new records are noted as considered, so they are news only once.
@@ -700,7 +701,6 @@ class Requester:
         return frozenset({*relied, *adverse})
 
     def _ask_soon(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
-        """Ask now, or as soon as `NEWS_GAP_S` has passed since the last ask."""
         earliest = tracked.asked_at + NEWS_GAP_S
         if now >= earliest:
             return self._ask(now, tracked)

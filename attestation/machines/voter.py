@@ -129,11 +129,7 @@ class Voter:
         return now > self._started + START_MARGIN_S and not self._members_to_read()
 
     def _members_to_read(self) -> int:
-        """The number of members whose records the voter still has to go through before it votes.
-
-        The voter needs the records of a quorum. Its own records count, too, so it needs one other member less. It waits
-        for none while its organization is no member.
-        """
+        """How many more members' records the voter must read before it votes. It needs a quorum, counting itself."""
         if self._members_read is None or self._author.member not in self._holdings.epoch.members:
             return 0
         epoch = self._holdings.epoch
@@ -144,8 +140,8 @@ class Voter:
     def handle(self, now: int, event: AskArrived) -> tuple[Effect, ...]:
         """Admit an ask and its attached records, and answer with a vote or a decline. Apply the effects in order.
 
-        Args:
-            now: this node's clock, in whole seconds.
+        A forbidden step gets a vote that refuses. A decline is an abstention, for example if records are missing or
+        the ask's time is too far from `now`, this node's clock in seconds. Admitted records are stored either way.
         """
         ask_id = event.ask.id
         admission = self._holdings.admit((*event.attached, event.ask), event.source)
@@ -160,7 +156,11 @@ class Voter:
         return (*effects, *self._answer(now, ask))
 
     def _answer(self, now: int, ask: VerifiedRecord[Ask]) -> tuple[Effect, ...]:
-        """Vote on a verified ask, or decline it with the reason why this node must not vote."""
+        """Vote at most once per intent and time t. A repeated ask gets the same vote, and a different ask a decline.
+
+        The node also declines a t far from its clock, another member's ask for an intent, and an ask that it cannot
+        judge. It declines just after its start, too: it may have forgotten a vote, or missed a revocation.
+        """
         body = ask.body
         is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
         if not is_timely:
@@ -241,12 +241,12 @@ class Voter:
         return build_case(governance, self._holdings, intent, ask, relied)
 
     def _sign_vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
+        """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
         body = vote_body(case, judgement)
         record = self._author.write(
             "vote", body, at=case.ask.body.t, subject=(case.intent.id,), realm=case.intent.header.realm
         )
         try:
-            # Other members have to be able to read the vote.
             decode_body(record)
         except DecodeError as exc:
             return (Decline(case.ask.id, "vote_large", str(exc)),)
@@ -264,7 +264,7 @@ def build_case(
     ask: VerifiedRecord[Ask],
     relied: dict[bytes, AnyRecord],
 ) -> Case:
-    """A case with the adverse records, rivals and successors that a member holds."""
+    """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
     authorities = {
         record.authority for record in (intent, ask, *relied.values()) if record.authority is not None
     }
@@ -308,7 +308,7 @@ def adverse_to(
 
 
 def vote_body(case: Case, judgement: Judgement) -> Vote:
-    """The body of the vote that states a judgement."""
+    """The body of the vote that states a judgement. If it is too large, it refuses every class with `vote_large`."""
     governance, ask = case.governance, case.ask.body
     body = Vote(
         salt=NO_SALT,
@@ -324,7 +324,6 @@ def vote_body(case: Case, judgement: Judgement) -> Vote:
         adverse=judgement.adverse,
     )
     if len(encode(body)) > BOUNDS[governance.edition].vote_bytes:
-        # A judgement that does not fit into a vote becomes a refusal, which tells the requester the reason.
         body = msgspec.structs.replace(
             body,
             judgements=tuple(_refused_as_too_large(class_judgement) for class_judgement in body.judgements),

@@ -163,11 +163,11 @@ def _is_sorted_and_unique(values: tuple[bytes, ...]) -> bool:
 def assemble(
     header_bytes: bytes, body_bytes: bytes | None, signatures: tuple[Signature, ...]
 ) -> SignedRecord:
-    """Join the parts of a record and check that they fit each other.
+    """Join the parts of a record, without verifying signatures. Only a record of an erasable kind may lack its body.
 
     Raises:
-        DecodeError: a part is malformed, the body is not the one that the header commits to, or the signatures
-            are not sorted by key with one per key.
+        DecodeError: the header is malformed or does not fit a known kind; the body is missing or has another digest or
+            size than the header states; nobody signed; or subjects, scopes or signing keys are unsorted or repeated.
     """
     header = decode(header_bytes, Header, HEADER_BYTES_MAX)
     kind = KINDS.get(header.kind)
@@ -236,10 +236,10 @@ def id_of(data: bytes) -> RecordId | None:
 
 
 def decode_record(data: bytes) -> SignedRecord:
-    """Decode a record and check its form. Its signatures are not verified.
+    """Decode a record, and check its body against the header's digest. No signature is verified, and no body decoded.
 
     Raises:
-        DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind.
+        DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind, or with a wrong body.
     """
     plain: _EncodedRecord | None = decode_plain(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if plain is not None and plain[0] == PAYLOAD_TYPE:
