@@ -46,8 +46,9 @@ def decided(
     tell: Callable[[StepAnswer, str, float], None],
     code: Path | None = None,
 ) -> StepAnswer:
-    """Submit an intent, and wait at most `wait_max_s` until it is decided, or until waiting cannot help.
+    """Submit an intent, wait at most `wait_max_s`, and return the last answer, even if it refuses or is undecided.
 
+    Waiting cannot help if the step needs a higher trust tier or, in a coalition of one, fresh evidence.
     `tell` is called with the answer, what it waits for, and the seconds left: at first, and when the needs change.
     With `code`, the folder of the step's code, the node compares the rules of that project with those in force.
 
@@ -82,7 +83,6 @@ def decided(
 
 
 def _may_change(answer: StepAnswer) -> bool:
-    """Whether waiting can help: votes are missing, or all needs can be met while the step waits."""
     if answer.outcome == "held":
         return True
     if answer.outcome != "defer":

@@ -80,7 +80,6 @@ class Comparison:
         shows_no_value(self._loaded.add)(asset, columns, lambda name: bool(_classes_of(asset, name, classes)))
 
     def _classed_sources(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
-        """The loaded columns from which an output could get classes, with these classes."""
         classes = self._compared.classes.get(asset, ())
         sources: dict[InputColumn, list[ComparedClass]] = {}
         for column in self._loaded_columns():
@@ -101,7 +100,8 @@ class Comparison:
         It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
 
         Raises:
-            UnwritableError: `column_copied`, if an unnamed index is a copy, or from `matches` or `require_apart`.
+            UnwritableError: `column_copied`, if an unnamed index is a copy, a column's name is a classed value, or
+                a column mixes other values with values that the permit withholds or replaces.
         """
         from comity.steps.tables.column_values import UNNAMED_INDEX
 
@@ -122,7 +122,10 @@ class Comparison:
         return copies
 
     def _find_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
-        """Compare a table with the loaded inputs. Matches with the same column and source name merge into one copy."""
+        """The copies of loaded columns that give a permitted column a class or mask which the voters did not judge.
+
+        Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
+        """
         from comity.steps.permits.copy_matching import matches
         from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
 
@@ -139,7 +142,6 @@ class Comparison:
 
         @cache
         def unjudged_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
-            """The input columns that would give this output column new classes, with these classes."""
             is_withheld = name != UNNAMED_INDEX and not allowed_names([name], output, any_case)
             if is_withheld:
                 return {}
@@ -239,7 +241,7 @@ def _unjudged_classes(
     """The classes of a source that the voters have not considered for a column with this name and declared sources."""
     voters_know_source = any(_exact_key(source) in _matching_keys(origin) for origin in (name, *declared))
     for compared in classes:
-        if _exact_key(name) in compared.settled:
+        if _exact_key(name) in compared.settled:  # It has the class already, or a policy lists it as plain.
             continue
         # A replacement follows neither a declared source nor the ending that a join adds.
         if compared.column_class == REPLACED:

@@ -138,7 +138,8 @@ class Course:
         """The permitted part of each output of a step that cannot leave outputs out; none if no policy covers them.
 
         Raises:
-            StepRefused: one of them may not be made, or a preview would replace production's data.
+            StepRefused: the permit lacks or excludes an output. Or a preview has outputs and no permit, so it would
+                replace production's data. A branch deployment of Dagster+ passes, because it has its own stores.
         """
         if self.has_permit:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
@@ -262,7 +263,8 @@ class Course:
             goes_on: whether an earlier part of the step may have begun these outputs, as in a graph of ops.
 
         Raises:
-            StepRefused: the code has changed since the step asked, or the permit no longer allows the work.
+            StepRefused: the code has changed since the step asked, the node denies a key or the start, or the permit
+                has lapsed and a new decision does not allow the same work.
             StepDeferred: the writer of a sealed input does not answer.
             NodeUnavailable: the node gives no answer.
         """
@@ -333,8 +335,9 @@ class Course:
             The value, or an equal one if it can be read only once.
 
         Raises:
-            StepError: the step may not go on with these copies.
-            UnwritableError: the output cannot be read, or has some values that may not be stored.
+            StepError: the new decision gives no permit, or a permit that is wider or for other work.
+            UnwritableError: the output cannot be read, a column's name or an unnamed index holds classed values, or
+                a column mixes other values with values that the permit withholds or replaces.
         """
         comparison = self._comparison
         if comparison is None or not comparison.has_classes:
@@ -403,7 +406,8 @@ class Course:
         """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
 
         Raises:
-            StepError: a version is not recorded. Those before it may be.
+            StepError: a source file changed during the work, so nothing is recorded. Or the node does not record a
+                version; those before it may be recorded. The data stay in the store in both cases.
         """
         changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
         if changed:

@@ -28,7 +28,7 @@ def verified(
     *,
     to_check: bool = False,
 ) -> StoredVersion[C]:
-    """The version of one partition that the node admits. A sealed one still has to be `opened`.
+    """The stored version of one partition that the node admits by its record. A sealed one still has to be `opened`.
 
     Args:
         client: gives the client, when there is a version to ask about.
@@ -36,8 +36,8 @@ def verified(
         to_check: whether only a check reads it. A check may read a version whose check has failed.
 
     Raises:
-        ReadRefused: the node admits no version.
-        NodeUnavailable: the node gives no answer.
+        ReadRefused: the node admits no version, or denies the request.
+        NodeUnavailable: the node gives no answer, or the settings to reach it are wrong.
         FileError: there is no version, or there are several.
     """
 

@@ -96,7 +96,7 @@ def asked_again(
 
 
 def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
-    """Whether a permit allows more than the permit `before`. A policy may have changed between the two decisions."""
+    """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it."""
     from comity.steps.engines.lost_classes import keys_in
 
     # A permit without a list of columns may allow any column. The empty name stands for that.

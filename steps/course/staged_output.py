@@ -60,7 +60,11 @@ class StagedOutput(Output):
         self._stage_next()
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
-        """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written."""
+        """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written.
+
+        If the work wrote a table that exceeds the permit, the store restricts it, or sets `beyond` to have it refused.
+        A sampled run restricts a sample instead. With `must_fit`, the whole written table has to pass first.
+        """
         permitted = self.to_apply or version.permitted
         version.declared = self._declared(version.slot)
         is_written, is_sample = self._store.is_written(table), self.course.answer.way == "sampled"
@@ -87,7 +91,6 @@ class StagedOutput(Output):
         return version
 
     def _stage_next(self) -> bool:
-        """Release the staged versions, and stage the next portion. Returns False if there is no further portion."""
         self.close()
         self._staged = next(self._portions, ())
         if self._staged:

@@ -53,13 +53,13 @@ def begin_work(
 ) -> tuple[StepAnswer, dict[tuple[str, str], BegunOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by asset and partition.
 
-    If the permit has lapsed, the step asks again, and the new permit must allow the same work. With many partitions, a
-    permit may lapse between the first start and the last. Earlier starts then still count, unless the intent is new.
+    If the permit has lapsed, the step asks again, but not twice in a row. The new permit must allow the outputs
+    unchanged, in the same folder. Starts from before the lapse still count, unless the intent is new.
 
     Args:
-        reads: verified inputs were read for `answer`.
-        goes_on: as in `StartForm`.
-        copied_from: the assets whose `StartForm` has `copies`.
+        reads: inputs were read for `answer`. A new intent is then refused, because it may name newer versions.
+        goes_on: an earlier part of the step may have begun these outputs.
+        copied_from: the assets in stores from which only Comity gives copies to partners.
         sealing: the assets whose stores can seal, and the keyring that unwraps their keys.
 
     Raises:
@@ -119,7 +119,6 @@ def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutpu
 def _keyring_for(
     asset: str, answer: StepAnswer, sealing: tuple[Collection[str], Keyring] | None
 ) -> Keyring | None:
-    """The keyring, if the asset has to be sealed and its store can seal it; otherwise None."""
     if asset not in answer.sealed or sealing is None:
         return None
     sealable, keyring = sealing
@@ -175,7 +174,7 @@ def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAn
     """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
 
     Raises:
-        StepError: it does not permit the same, or the node gives no answer.
+        StepError: it does not permit all outputs unchanged and in the same folder, or the request to the node fails.
     """
     try:
         answer = client.step(before.intent, WAIT_SLICE_S)
@@ -266,7 +265,6 @@ class BegunOutput:
         return self.client.discard(form).actuation
 
     def _shared_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
-        """The fields that `ActuationForm` and `DiscardForm` share."""
         return {
             "intent": self.answer.intent,
             "start": self.start.start,

@@ -118,7 +118,8 @@ def commit(
 ) -> None:
     """Have the node record verified versions of one asset, and promote them. `promoted` is called with each.
 
-    If one of them fails, those before it are promoted, and those after it are discarded.
+    If one is not recorded, those before it are promoted, and the rest is discarded. A version whose request got no
+    answer stays staged, because it may have a record. A dry run promotes nothing.
 
     Raises:
         StepError: a version has a problem, or the node does not record it.
@@ -164,8 +165,8 @@ def _send_subject_index(version: NewVersion) -> None:
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
     """Have the node record the first version, and as many of the next as one request takes. Returns their number.
 
-    Raises:
-        StepError: the first version is not recorded, or nobody knows whether it is.
+    A dry run records only the first version, as discarded. Raises `StepError` if the first version has a problem,
+    which discards it, or if the request fails.
     """
     first = versions[0]
     output, asset = first.output, first.permitted.asset
@@ -198,7 +199,6 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
 
 
 def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
-    """The requests to record versions, up to the first that cannot be promoted."""
     for version in versions:
         if version.problem is not None or version.measured is None:
             return
@@ -251,11 +251,9 @@ def _handle_failed_request(
 def _promote(
     storage: Storage[Any, Any], versions: Sequence[NewVersion], promoted: Callable[[NewVersion], None]
 ) -> None:
-    """Promote the recorded versions, and discard those that the node has not recorded.
+    """Promote the recorded versions, discard dry runs and unrecorded versions, and leave unanswered versions staged.
 
-    Raises:
-        FileError: the disk refuses a version. The others are promoted.
-        StepError: `promoted` raises it.
+    If a promotion or the callback `promoted` fails, the other versions go on, and the first error is raised at the end.
     """
     in_place: list[NewVersion] = []
     failures: list[FileError | StepError] = []

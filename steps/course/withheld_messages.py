@@ -13,7 +13,6 @@ from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
 
 
 def _replacements_in_words(version: NewVersion) -> Iterator[str]:
-    """The replacements of a permit in words, without the columns that were dropped."""
     withheld = version.restricted.columns_withheld if version.restricted is not None else ()
     dropped = set(map(any_case, withheld))
     for term in version.permitted.obligations:

@@ -107,7 +107,9 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     """Check a result against its permit. Returns the names of its columns for the record.
 
     Raises:
-        UnwritableError: it has columns, values or rows that the permit does not allow, or nobody can tell.
+        UnwritableError: it has a column that is not allowed, an unmasked value, a row that fails a condition, or a
+            group or count below its minimum. Or nobody can tell: nested fields may hide data, or an obligation needs
+            rows or columns that cannot be seen. Rows `written` by the work never pass a replacement or a condition.
     """
     allowed = result.allowed_columns(permitted)
     result.require_without([name for name in result.names if name not in allowed])
@@ -131,7 +133,7 @@ def excess_of(result: Result, permitted: PermittedOutput) -> TermForm | None:
 
 
 def _require_checkable_without_rows(result: Result, permitted: PermittedOutput) -> None:
-    """Check that the names of the columns are enough to show that a result meets its permit."""
+    """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
     if permitted.obligations:
         asked = "; ".join(term.in_words() for term in permitted.obligations)
         raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
@@ -211,7 +213,6 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
 
 
 def _require_shown(obligation: Change | CountObligation, *, is_shown: bool) -> None:
-    """Refuse a store with older rows, unless it shows the real values that an obligation needs."""
     if not is_shown:
         raise unwritable(
             NOT_ENFORCEABLE,

@@ -65,11 +65,7 @@ def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[CountOb
 
 
 def require_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
-    """Check that a table has the columns that obligations refer to.
-
-    Raises:
-        UnwritableError: it lacks one.
-    """
+    """Raise `UnwritableError` if a table lacks a column by which an obligation groups or counts, withheld or not."""
     for obliged in obligations:
         column = next((name for name in obliged.columns if name not in names), None)
         if column is None:

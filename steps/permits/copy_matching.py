@@ -192,6 +192,7 @@ class OutputColumn:
         self._in_prose: list[InputColumn] = []
 
     def add(self, cells: Any) -> None:
+        """Keep a batch that shares values with a source (many, if numbers or times). Note addresses within texts."""
         if is_number_or_time(cells):
             sample = np.unique(hashes_of(spelled(sample_of(cells, SAMPLE_VALUES))))
             if self._in_any_source(sample).sum() <= LARGE_PART * len(sample):
@@ -252,11 +253,14 @@ class OutputColumn:
         )
 
     def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
-        """Yield the sources of the column's values.
+        """Yield the sources of the column's values, unless chance or `others` explain the shared values.
+
+        A whole copy has `NEARLY_ALL` distinct values from its source. Partial copies are searched for only if no source
+        has enough for a whole copy. A source with less still counts as `some` if a text contains one of its addresses.
 
         Args:
             others: the input columns from which it would get no new class. They may explain shared values.
-            earlier: the sources that it has copied before. They need less evidence.
+            earlier: the sources that it has copied before. The share `STILL_MOST` is enough for these.
         """
         masks = ((source, source.has(self.distinct)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
@@ -362,7 +366,11 @@ class OutputColumn:
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Whether the column has values of a source among its own, and not by chance."""
+        """Whether the values that the column shares with a source (`mask`) are a partial copy, and not chance.
+
+        Contact data among mostly other texts count even if `others` have them. Otherwise only values that `others` lack
+        count: one identifier that is not all digits, or a `LARGE_PART` of distinctive texts that are not just labels.
+        """
         sample = self._sample(source, mask)
         if not chance_matches.are_telling_texts(sample):
             return False
@@ -383,7 +391,6 @@ class OutputColumn:
         return bool(is_large) and chance_matches.are_telling_texts(sample)
 
     def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
-        """Those values of a mask that none of the other columns has."""
         unexplained = mask.copy()
         for other in sorted(others, key=lambda other: other.name != self.name):
             if unexplained.any() and other.may_have(self._values(_sample_places(unexplained))):
@@ -412,10 +419,10 @@ def matches(
 
     Args:
         sources_of: gives the columns that a name may copy.
-        earlier_of: gives those of them that it has copied before. They need no new evidence.
+        earlier_of: gives those of them that it has copied before. They need less evidence, and none in an empty table.
 
     Raises:
-        UnwritableError: the name of a column is a classed value.
+        UnwritableError: the name of a column is an e-mail address, a telephone number or an IBAN of a classed column.
     """
     compared: dict[tuple[str, int], OutputColumn] = {}
     is_empty = True
@@ -439,7 +446,6 @@ def matches(
 
 
 def _differs_from_previous(rows: Any) -> Any:
-    """A mask of the rows that differ from the one before."""
     return np.append(arr=True, values=rows[1:] != rows[:-1])
 
 

@@ -148,10 +148,10 @@ def _replaced_column(column: Any, change: Change, values: PermitValues) -> Any:
 
 
 def fixed_value(kind: Any, change: Change) -> Any:
-    """The value that every row gets, in the type of its column.
+    """The value that every row gets, in the type of its column: the rule's value (`amount`), or null if it gives none.
 
     Raises:
-        UnwritableError: `obligation_column_invalid`.
+        UnwritableError: `obligation_column_invalid`. Texts take any value, numbers an integer that fits, others null.
     """
     if not change.how:
         return pa.scalar(None, kind)
@@ -169,10 +169,11 @@ def fixed_value(kind: Any, change: Change) -> Any:
 
 
 def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
-    """An array with the pseudonym or the coarser value for each value of an array.
+    """Each value's pseudonym, its `first` characters, its year or month (`to`), or its number rounded down to a step.
 
     Raises:
-        UnwritableError: `obligation_column_invalid`, or `obligation_unmet` without the key.
+        UnwritableError: the type or a value does not fit the change. For pseudonyms also: the key is missing, an agent
+            has chosen the values, or the column has pseudonyms of another key that have to be made again.
     """
     was_coarsened = any(
         (earlier.code, earlier.column) == (COARSER, any_case(change.column)) for earlier in values.replaced()
@@ -200,7 +201,7 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
 
 
 def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
-    """The pseudonym of each text. A text that is a pseudonym of the same key stays as it is."""
+    """The pseudonym of each text. Those of the same key stay. New ones need the key, and texts that no agent chose."""
     kept = None
     if values.earlier:
         is_hashed = _are_pseudonyms(texts)
@@ -217,7 +218,6 @@ def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitVa
 
 
 def _blanked(texts: Sequence[bytes | None], mask: Any) -> list[bytes | None]:
-    """The texts, with `None` at each position at which the mask is true."""
     return [None if is_masked else text for text, is_masked in zip(texts, mask.to_pylist(), strict=True)]
 
 
@@ -228,7 +228,8 @@ def stays(change: Change, values: PermitValues) -> bool:
     stay only if an agent has chosen the values.
 
     Raises:
-        UnwritableError: `pseudonyms_differ`: the result would join nothing, and a table has to be made again.
+        UnwritableError: `pseudonyms_differ`, for pseudonyms of another key, if an agent has chosen the values. Also
+            if they are the member's own, and their key is outdated, has to be the shared key, or is uncertain.
     """
     pseudonyms = pseudonyms_in(values.replaced(), change.column)
     of_other_keys = [
@@ -301,10 +302,9 @@ def texts_in(column: Any, change: Change) -> set[bytes]:
 
 
 def require_fit(kind: Any, change: Change) -> None:
-    """Check that a column of a type can get a pseudonym or a coarser value.
+    """Raise `UnwritableError` unless a column of this type can get a pseudonym (`key`) or a coarser value.
 
-    Raises:
-        UnwritableError: `obligation_column_invalid`.
+    Texts and nulls always can. Dates can get a pseudonym, year or month; numbers a pseudonym, year or rounding.
     """
     is_day = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
     # pandas keeps whole numbers as floats if one is missing, and dates as timestamps.
@@ -414,10 +414,12 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
 
     Under a list, a row with a missing or empty id never stays. A list that excludes rows also matches the plain
     spelling of an id. Pseudonyms stay without a look-up if the list was applied to their real values.
+    Under a flag, only rows with a missing, empty, zero, false or "no" value stay.
 
     Raises:
         UnwritableError: `obligation_unmet` without the list, or `obligation_column_invalid` if the values were masked
-            or coarsened, so that the list cannot match them.
+            or coarsened, so that the list cannot match them. The returned function refuses a look-up if an agent has
+            chosen the values, if only one of list and column has pseudonyms, or if their keys differ.
     """
     if change.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_unmarked, distinct.to_pylist())), pa.bool_())

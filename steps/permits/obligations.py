@@ -155,10 +155,9 @@ def as_met(permitted: PermittedOutput) -> PermittedOutput:
 
 
 def require_met_by_work(permitted: PermittedOutput) -> None:
-    """Check that a table which the work writes by itself can show that it meets a permit.
+    """Raise `UnwritableError` if a table that the work writes by itself could not show that it meets a permit.
 
-    Raises:
-        UnwritableError: it cannot.
+    That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
     """
     if changes_values(permitted):
         why = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
@@ -173,11 +172,7 @@ def require_met_by_work(permitted: PermittedOutput) -> None:
 
 
 def require_alike(permitted: Sequence[PermittedOutput]) -> None:
-    """Check that one table can be restricted for several partitions together.
-
-    Raises:
-        UnwritableError: the permit leaves out rows, or differs by partition.
-    """
+    """Raise `UnwritableError` if several partitions of one table differ in mode or columns, or have any obligation."""
     restrictions = {
         (output.mode, tuple(output.columns), output.all_columns, output.withheld_keys) for output in permitted
     }

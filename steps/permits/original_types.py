@@ -52,10 +52,10 @@ def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
 
 
 def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], beyond: Sequence[str]) -> object:
-    """A list of dicts, or a dict of lists, without the columns that a policy's list lacks.
+    """A list of dicts, or a dict of lists, without the columns `beyond`, which the policy does not list.
 
     Raises:
-        UnwritableError: it is another value, or the permit asks for more.
+        UnwritableError: it is another value, no column would be left, or the permit restricts or has obligations.
     """
     kind, unlisted = value.__class__, frozenset(beyond)
     if len(beyond) < len(names) and not withholds(permitted):
@@ -78,6 +78,7 @@ def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutp
     """Load a value into memory for restriction. Returns it with the permit to apply to it.
 
     A relation gives only its columns. A frame of pandas gets a column of row numbers, which that permit allows.
+    A frame raises `UnwritableError` for invalid names, no permitted column, or index data that cannot become columns.
     """
     if is_relation(value):
         return value.limit(0), permitted
@@ -133,7 +134,7 @@ def _may_withhold_rows(permitted: PermittedOutput) -> bool:
 
 
 def _permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
-    """The permitted part of a data frame, from its own cells."""
+    """The rows and columns of a frame that the restricted `table` kept. Replaced values come from `table`."""
     names = [name for name in table.column_names if name != _ROW]
     kept = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
     replaced = replaced_names(list(frame.columns), permitted)

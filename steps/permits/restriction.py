@@ -94,7 +94,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 
 @shows_no_value
 def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTable:
-    """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
+    """Filter rows, replace values, remove low counts and small groups, then drop the withheld columns they may use."""
     dropped = list[str]()
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
@@ -178,11 +178,9 @@ def _within_columns(
 ) -> tuple[Table, list[str]]:
     """The permitted columns of a table, without unused values, and the names of the others.
 
-    Args:
-        dropped: the columns that were removed from the table before.
-
-    Raises:
-        UnwritableError: as `restricted`.
+    Raises `UnwritableError` if no column is permitted, or if a column could hide data that the permit withholds. Such a
+    column has nested fields, an extension type, a nested dictionary, or JSON with a withheld or replaced name as a key.
+    `dropped` has the columns that were withheld before.
     """
     removed: list[str] = []
     if permitted.columns or not permitted.all_columns:
@@ -330,11 +328,9 @@ def _keep_large_groups(
 ) -> list[WithheldForm]:
     """Clear the rows of small groups in a mask, and report them.
 
-    Removing a row for one column may make a group of another column too small. So passes are repeated until no row is
-    removed.
-
-    Args:
-        rows: how many rows each row of the table stands for.
+    A group needs `least` rows or, with `distinct`, persons. A row that lacks a grouping value is always removed.
+    A removal may make another group too small, so passes repeat. If `PASSES_MAX` do not suffice, the table is refused.
+    `rows` says how many rows each row of the table stands for.
     """
     minimums = [obliged for obliged in obligations if obliged.code == MIN_GROUP_ROWS]
     groups = {obliged.grouping: _group_codes(table, obliged.grouping) for obliged in minimums}
@@ -431,7 +427,7 @@ def _label(value: object) -> str:
 
 
 def _without_unused_values(table: Table) -> Table:
-    """The table with dictionaries that hold only used values: the other values could reveal withheld data."""
+    """Drop unused dictionary values, which may reveal withheld data. Refuse extension types and nested dictionaries."""
     for position, field in enumerate(table.schema):
         if _nests(field.type, lambda kind: isinstance(kind, pa.BaseExtensionType)):
             # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
@@ -493,7 +489,6 @@ def _has_fields(kind: Any) -> bool:
 
 
 def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
-    """Whether a type passes a test, or a type inside of it does."""
     stored = kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
     fields = (stored.field(index).type for index in range(stored.num_fields))
     inner = [kind.value_type] if pa.types.is_dictionary(kind) else fields
