@@ -64,8 +64,6 @@ SIDECARS_CHARS: Final = 4 * 1_048_576
 
 
 class _Work(NamedTuple):
-    """The work on one asset that a start has begun."""
-
     asset: str
     start: VerifiedRecord[Start]
     permit: VerifiedRecord[Permit]
@@ -75,16 +73,16 @@ class _Work(NamedTuple):
 def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
     """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
 
-    The versions in `also` are recorded with it, up to the first that is refused. Send that version by itself to learn
-    the reason.
+    Every deciding coalition must accept the version before any records it. Its permit must cover it and be unused for
+    the partition, but may have expired. The versions in `also` follow until one is refused or the answer is full.
+    Send the next version again to learn why. A wrong seal or a missing salt in any version refuses the whole request.
 
     Args:
         repeats: whether the request may have been answered before. If a version was recorded under its start then, the
             record is the answer again.
 
     Raises:
-        Refused: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`, `adverse_held`, `lineage_wrong`,
-            `salt_needed`; nothing is recorded then.
+        Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
@@ -122,7 +120,6 @@ def _require_seal_of_start(form: ActuationForm) -> None:
 
 
 def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[PermittedIntent], str]:
-    """The step of a request in each of its coalitions, and its asset. Raises: Refused: `start_unknown`."""
     work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
     step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
     return step, next(iter(work_in.values())).asset
@@ -133,8 +130,8 @@ def _require_salt(
 ) -> None:
     """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
 
-    Args:
-        first_forms: the request for the first version, in each coalition.
+    A salt is required if the asset is sealed, or if partners get it only after an approval of each version. Versions
+    that no digest binds pass, and so does a mere retry. `first_forms` has the first version's form in each coalition.
     """
     if all(form.salted or form.bound_by == "nothing" for form in forms):
         return
@@ -176,7 +173,7 @@ def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
 def _record_in_coalition(
     core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool
 ) -> list[ActuationAnswer]:
-    """Record versions in one coalition, as many as may be recorded and as one answer holds."""
+    """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first."""
     candidates = _recordable(core, forms, repeats=repeats)
     answers: list[ActuationAnswer] = []
     size = longest = 0
@@ -201,11 +198,7 @@ def _record_in_coalition(
 
 
 def _count_recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
-    """The number of versions that `actuate` could record. Nothing is written.
-
-    Raises:
-        Refused: as `actuate`.
-    """
+    """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
     candidates = _recordable(core, forms, repeats=repeats)
     for count, candidate in enumerate(candidates):
         try:
@@ -240,10 +233,15 @@ class _Candidate:
 
 
 def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
-    """The versions of a request, up to the first that may not be recorded.
+    """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
+
+    Dry runs and, from the third edition, extracts are refused. With `repeats`, an equal version on record under the
+    same start passes. A new version needs its start, and a seal if policy asks for one. Neither this permit nor another
+    intent may have filled its partition. No later record may speak against the permit, but it may have expired.
 
     Raises:
-        Refused: as `actuate`, for the first version.
+        Refused: only for the first version: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`,
+            `store_not_sealing`, or as `clear`, such as `adverse_held`.
     """
     asset, _, permit, intent = _work_of(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
@@ -298,8 +296,10 @@ def _is_same_version(form: ActuationForm | DiscardForm, version: Actuation) -> b
 def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
     """Record versions, up to the first whose content is not permitted. Everything else was checked before.
 
+    The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
+
     Raises:
-        Refused: the content of the first version is not permitted.
+        Refused: as `_sign_actuation`, only for the first version; `actuation_unwritable` if any record is rejected.
     """
     ids: list[bytes] = []
     written: list[SignedRecord] = []
@@ -339,7 +339,6 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
 
 
 def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
-    """Whether a version is sealed, or is made from sealed data."""
     classes = permitted_classes(candidate.intent.body, candidate.permit.body.claims)
     outputs = (output for output in classes if output.group.asset == candidate.asset)
     inputs = inputs_permitted(core, candidate.intent, outputs)
@@ -347,13 +346,16 @@ def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
 
 
 def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
-    """Record what was staged under a start, and why it is not promoted. Readers see neither.
+    """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
+
+    The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
+    an input of the step has salted digests, this digest is salted too, so that members cannot confirm a guess.
 
     Args:
         repeats: whether the request may have been answered before. The records of that answer are the answer again.
 
     Raises:
-        Refused: `start_unknown`, `permit_used`, `actuation_unwritable`.
+        Refused: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, `governance_missing`.
     """
     (first, first_intent), *others = _deciders(core, form)
     forms = {first: replace(form, intent=first_intent.hex())}
@@ -376,11 +378,7 @@ def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) ->
 
 
 def discard_twin(core: CoalitionCore, form: DiscardForm, *, salted: bool) -> None:
-    """Record in one coalition a discard that another one has recorded.
-
-    Raises:
-        Refused: as `discard`.
-    """
+    """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
     _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
 
 
@@ -394,10 +392,10 @@ def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: Sign
 def _discard_records(
     core: CoalitionCore, form: DiscardForm, *, repeats: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
-    """The actuation and the verification of a discard. Nothing is written.
+    """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
 
     Raises:
-        Refused: as `discard`.
+        Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
     """
     asset, started, permit, intent = _work_of(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
@@ -437,11 +435,7 @@ def _discard_records(
 
 
 def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
-    """Look up the start that a form names, and check that it is for the form's intent, asset and partition.
-
-    Raises:
-        Refused: `start_unknown`.
-    """
+    """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
     intent_id = id_in_form(form.intent, "intent")
     asset = asset_id(core, form.asset)
     started = core.holdings.get(id_in_form(form.start, "start"), Start)
@@ -460,7 +454,9 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
     """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
 
     Raises:
-        Refused: the permit does not cover the version, or the record cannot be written.
+        Refused: `not_permitted`: the permit omits the partition. `actuation_unwritable`: the record is too large or
+            malformed. Only if promoted: `column_not_permitted`, `output_unsigned` (the attested process has not
+            signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
     """
     form, asset, permit, intent = candidate.form, candidate.asset, candidate.permit, candidate.intent
     permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
@@ -519,7 +515,10 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
 def _require_classes_kept(
     core: CoalitionCore, body: Actuation, permitted: PermittedItem, older: Sequence[str]
 ) -> None:
-    """Refuse a version whose older rows would lose a class. Columns that the policy lists have the policy's classes."""
+    """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
+
+    Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
+    """
     before = core.holdings.get(body.previous if older else None, Actuation)
     governance = core.holdings.governance()
     if before is None or before.header.governance is None or governance is None:
@@ -540,7 +539,6 @@ def _require_classes_kept(
 
 
 def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
-    """The versions under the same permit that a version is made from."""
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
     if not parents:
         return

@@ -58,11 +58,11 @@ from comity.protocol.writing.verified import VerifiedRecord, is_a
 def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
-    With `form.copying`, the release is recorded first, and the owners of the data are told. Without it, the caller
-    only asks.
+    The version must be valid under today's rules, policy must release it, and its approvers and owners must agree
+    (`clearance/table.py`). Otherwise the answer is no, with causes. Only `form.copying` records an allowed copy.
 
     Raises:
-        Refused: `not_found`: this organization has made no such version; `form_invalid`; `governance_missing`.
+        Refused: `not_found`: no own version; `form_invalid`: no member of the only coalition; `governance_missing`.
     """
     core = core.coalitions.holder(actuation, core)
     version, _ = _own_version(core, actuation)
@@ -157,7 +157,11 @@ def all_kept(core: CoalitionCore) -> Iterator[list[KeptResults] | None]:
 
 
 def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str) -> KeptResults:
-    """The digests of one partition's results that a store has to keep, and the copies that are approved."""
+    """The digests of one partition's results that a store has to keep, and the copies that are approved.
+
+    A result is a version that needs its own approval to leave. Each recipient's last copy is kept, and so are newer
+    results that may still leave. A result that is out of date is never kept.
+    """
     results = [
         result
         for coalition in core.coalitions.present()
@@ -180,12 +184,10 @@ def _results_to_keep(core: CoalitionCore, asset: str, partition: str, realm: str
 def require_store_with_copies(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
-    """Refuse an output that a release gives to a partner version by version, because its store is not Comity's.
+    """Refuse (`store_without_copies`) an output that a partner may get only after the approval of each version.
 
-    An adoption writes nothing, and an agent's extract is no table of a store.
-
-    Raises:
-        Refused: `store_without_copies`.
+    Call it only for a store in which Comity cannot hold a version back. Two outputs are exempt: an adoption, which
+    only records existing data, and an extract for a query, which is no table of a store.
     """
     if source_of(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return
@@ -204,11 +206,7 @@ def require_store_with_copies(
 
 
 def published(core: CoalitionCore, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
-    """Keep a note of a copy that a wildcard makes, and drop the note of an asset that is published by its name.
-
-    Raises:
-        Refused: `not_found`: this organization has made no such version.
-    """
+    """Note an asset if a wildcard publishes it, or else drop its note. Raises: Refused: `not_found`: no own version."""
     version, state = _own_version(core.coalitions.holder(actuation, core), actuation)
     asset = version.body.asset
     path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"

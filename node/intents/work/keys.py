@@ -79,14 +79,12 @@ def _refusing_if_unready() -> Generator[None]:
         raise Refused("sealing_unready", str(exc)) from exc
 
 
-# Outputs
-
-
 def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -> StartAnswer:
     """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
 
     Raises:
-        Refused: as `starts.start`; `store_not_sealing`, `sealing_unready`, `key_refused`. Nothing is begun then.
+        Refused: as `starts.start`; `store_not_sealing`; `key_refused`: the attested process has not signed the
+            recipient's key; `sealing_unready`: this node or a coalition with partners cannot seal. Nothing begins then.
     """
     asset = asset_id(core, form.asset)
     permits = permits_of(core, id_in_form(form.intent, "intent"))
@@ -123,9 +121,6 @@ def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -
 
     answer = starts.start(core, form, since)
     return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
-
-
-# Inputs
 
 
 def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_bytes: bool) -> Keys:
@@ -218,8 +213,8 @@ def _give_under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *
 def _cleared_for_key(request: Request[KeyUse]) -> Cleared[KeyUse]:
     """Clear keys. A partner learns no reason from a coalition that it is not in, and none about this node.
 
-    Raises:
-        Refused: `permit_expired` if a new decision may get them; `adverse_held`, `key_refused`, `governance_missing`.
+    The first unmet condition sets the refusal. A lapsed permit or a lost quorum is `permit_expired`. Other faults of
+    the permit keep their code, as do an operator's problems unless a partner asks. The rest is `key_refused`.
     """
     try:
         return clear(request)
@@ -260,8 +255,6 @@ def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: st
 
 
 class KeyRequest(NamedTuple):
-    """A signed request for keys, to the member that wrote the versions."""
-
     coalition: CoalitionCore
     writer: str
     frame: AskKeysFrame
@@ -269,18 +262,19 @@ class KeyRequest(NamedTuple):
 
 @dataclass(slots=True)
 class InputKeys:
-    """The wrapped keys of a step's own inputs, and the requests to other writers, each with its coalition."""
-
     wrapped: list[bytes] = field(default_factory=list[bytes])
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
 def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
-    """Give a permitted step the keys of its own inputs, and sign the requests for the others.
+    """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
+
+    All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
+    keys. Assets that no permitted output reads are skipped. `form.own` adds a key for values between the step's ops.
 
     Raises:
-        Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; or `permit_expired`, and then the
-            members are being asked again.
+        Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; `permit_expired`: the step names
+            another permit, or its permit has lapsed. After a lapse, the members are asked again.
     """
     intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
     answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
@@ -357,7 +351,11 @@ def for_peer(core: CoalitionCore, home: Home, request: AskKeysFrame) -> KeysFram
 
 
 def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> bytes:
-    """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none."""
+    """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
+
+    The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
+    must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
+    """
     permit = core.holdings.get(request.permit, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
     node = core.holdings.directory.find(permit.header) if permit is not None else None
@@ -390,7 +388,7 @@ def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> b
     """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
 
     Raises:
-        Refused: `not_found`, `key_refused`, `sealing_unready`.
+        Refused: `not_found`, `sealing_unready`; `key_refused`: the version is a partner's, invalid or out of date.
     """
     version_id = id_in_form(form.to_check, "to_check")
     core = core.coalitions.holder(version_id, core)

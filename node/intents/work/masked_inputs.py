@@ -87,10 +87,11 @@ class StepValues:
         self._is_agent_step = intent.body.run.orchestrator == ORCHESTRATOR
 
     def earlier(self) -> tuple[dict[str, Earlier], list[str]]:
-        """The replacements in the inputs of each output, and warnings.
+        """For each output, the input columns that were masked before; and warnings of pseudonyms that may not join.
 
         Raises:
-            Refused: `pseudonyms_differ`; `table_unusable`: an agent must not read a table.
+            Refused: `pseudonyms_differ`: inputs that should join have different keys. `table_unusable`: a queried
+                table could show who is behind a pseudonym or in a list, or the newest list cannot be applied to it.
         """
         if not self._may_matter():
             return {}, []
@@ -109,7 +110,7 @@ class StepValues:
         return not_empty, list(filter(None, warnings))
 
     def _of_table(self, asset: str) -> tuple[Earlier, str]:
-        """The replacements in the inputs of an output that is not an extract, and a warning that may be empty."""
+        """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others."""
         inputs = self._inputs_of(asset)
         in_inputs, real = self._replacements_in(asset, inputs), real_columns(inputs)
         refusal, warning = keys_compared(in_inputs, is_step=True)
@@ -185,7 +186,11 @@ class StepValues:
         )
 
     def _compare_with_step(self, replaced: Replaced, *, is_extract: bool) -> Replaced:
-        """Note on pseudonyms whether they meet the step's obligation, and how to get those of the step's key."""
+        """Note on an input's pseudonyms whether they meet the step's obligation (`stays`), and how to remake them.
+
+        They stay if they have the step's key. An extract also accepts a partner's for the same purpose and realm,
+        unless they are pseudonyms of pseudonyms (`over`). Own pseudonyms are stale if only the key has changed.
+        """
         step = self._step
         if replaced.code != PSEUDONYM:
             return replaced
@@ -196,7 +201,6 @@ class StepValues:
         key = " under the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
         writer = "" if is_own else f"have {replaced.writer} "
         cure = f"{writer}materialize {replaced.remade()} again{purpose}{realm}{key}"
-        # A partner's version for the same purpose has met the rule, although this node lacks the key.
         is_partners = is_extract and is_alike and not is_own
         return replace(
             replaced,
@@ -206,10 +210,12 @@ class StepValues:
             is_stale=is_own and is_alike and not has_key,
         )
 
-    # Extracts
-
     def _of_extract(self, asset: str) -> Earlier:
-        """The replacements and the met conditions in the table of an extract. Raises: Refused: `table_unusable`."""
+        """The replacements and the row filters already met in the table from which a query's extract is taken.
+
+        Refuses with `table_unusable` if an agent's values got pseudonyms or were looked up in a list, or if an agent's
+        list filters pseudonyms. Also refuses if the table has met an older list, and the newest cannot be applied.
+        """
         source = source_of(asset)
         versions = [version for (name, _), version in self._outputs[asset].read.items() if name == source]
         inputs, name = self._tracer.inputs(versions, ()), named_here(self._core, source)
@@ -229,7 +235,7 @@ class StepValues:
         return Earlier(self._replacements_in(asset, inputs), met, table.by_agent)
 
     def _conditions_met(self, asset: str, versions: Sequence[HeldVersion]) -> Iterator[tuple[str, str]]:
-        """The conditions of an extract that all versions of its table have met, and that cannot be applied again.
+        """The row filters (lists, flags) that all versions have met, and whose column has no real values left to test.
 
         Raises:
             Refused: `table_unusable`: a list cannot be applied again, and a version has met an earlier one.

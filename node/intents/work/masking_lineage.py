@@ -104,9 +104,10 @@ def lists_applied(
 
 
 def obligations_of(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
-    """The obligations of a version's own permit. Its restrictions also have conditions of its inputs."""
+    """The obligations of a version's permit, and those for classes in its other coalitions."""
     permitted = read_version(version.body, core.holdings.get)
     if permitted is None:
+        # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
         return tuple(term for term in restrictions_of(version) if term.code in REPLACEMENTS)
     # An obligation for a class stays in the coalition that has asked for it.
     twins = (
@@ -143,8 +144,6 @@ def read_for(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[l
 
 @dataclass(slots=True)
 class StepOutput:
-    """One asset that a step makes, from all of its intents."""
-
     read: dict[tuple[str, str], HeldVersion] = field(default_factory=dict[tuple[str, str], HeldVersion])
     parents: set[str] = field(default_factory=set[str])
     columns: frozenset[str] = frozenset()
@@ -228,7 +227,7 @@ def replacements(
 
 
 class Tracer:
-    """Reads the lineage of versions for one request."""
+    """Reads the lineage of versions for one request. Only complete traces are shared with later requests."""
 
     def __init__(self, core: CoalitionCore) -> None:
         self._kept = _KEPT.setdefault(core.coalitions, {})
@@ -267,7 +266,11 @@ class Tracer:
         return self._kept.get(version.id) or self._partial[version.id]
 
     def _compute_trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
-        """Combine the traces of a version's inputs with the obligations of its own permit."""
+        """Find a version's masked columns from its inputs and its permit. Older rows void the inputs' lists.
+
+        The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
+        that its extracts had not met. So is a version whose pseudonyms an agent's list filters, or with a probed input.
+        """
         read, is_whole = read_for(core, version)
         terms, name = obligations_of(core, version), named_here(core, version.body.asset)
         intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance

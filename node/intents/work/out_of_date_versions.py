@@ -111,7 +111,6 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
 
 
 def _copied_to(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[str, ...]:
-    """The recipients in the own records of copies of a version."""
     records = ((core, version), *core.coalitions.twins(core, version))
     return tuple(
         sorted({member for coalition, twin in records for member in recipients(coalition.holdings, twin)})
@@ -119,7 +118,7 @@ def _copied_to(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple
 
 
 def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
-    """Sign a deletion in each coalition that has a record of the version, unless it says nothing new.
+    """Sign a deletion in each coalition of a version: once for a place, or up to `DELETIONS_MAX` times if files went.
 
     Raises:
         Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.

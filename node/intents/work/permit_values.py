@@ -43,8 +43,12 @@ _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
     """The pseudonym keys and lists that a step needs to apply its permit, and the replacements in its inputs.
 
+    Keys and lists need permits in force, but open work may outlast its permit until the intent expires. A missing key
+    is an error, unless only extracts need it and their tables have such pseudonyms already.
+
     Raises:
-        Refused: as `clear` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`.
+        Refused: as `clear` and `StepValues.earlier`; `not_permitted`, `key_not_shared`, `list_unusable`;
+            `crossing_not_possible`: a list has a withdrawal period, which a coalition's edition cannot enforce.
     """
     core = core.coalitions.holder(intent, core)
     answer, intent_record = decisions.answer(core, intent), core.holdings.get(intent, Intent)
@@ -113,13 +117,10 @@ def _pseudonym_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Inten
 
 
 def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent]) -> bytes:
-    """The shared key for a step's purpose.
+    """The shared key for a step's purpose. Refuses with `key_not_shared` unless all its sources have the same key.
 
     The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
     from all those with partners, or else from the own ones.
-
-    Raises:
-        Refused: `key_not_shared`: one of these coalitions has no key, or their keys differ.
     """
     purpose = intent.body.purpose
     deciding = [coalition for coalition, _ in together(core, intent.id)]
@@ -155,7 +156,6 @@ def _asks_for_shared_key(core: CoalitionCore) -> bool:
 
 
 def _with_predecessors(core: CoalitionCore) -> Iterator[bytes]:
-    """The id of a coalition, and of those whose place it has taken."""
     yield core.coalition
     for coalition in core.coalitions.beside(core):
         if core.coalitions.successor_of(coalition) is core:
@@ -171,7 +171,7 @@ def _listed_values(
     *,
     in_any_spelling: bool,
 ) -> ListedValues:
-    """The hashed subjects in the version of a list that the step reads. Raises: Refused: `list_unusable`."""
+    """The hashed people in a list. Refuses (`list_unusable`) unless the step reads a version with a readable index."""
     list_version = list_read(cleared.request.core, intent, name)
     if list_version is None:
         hint = "a list is a governed asset of this organization without partitions, which another step materializes"

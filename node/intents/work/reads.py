@@ -30,7 +30,8 @@ def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
     """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
 
     The node keeps the sidecar's valid records. A step reads the version of its decision; other readers get the newest.
-    An asset check without an intent may also read a version whose check has failed.
+    The bytes must match its record, and its lineage must verify. It must not be invalidated, out of date, or have a
+    failed check; only an asset check without an intent ignores failed checks. Otherwise the answer is no, with a cause.
 
     Raises:
         Refused: the form is malformed, or a needed coalition is unavailable (`OUT`), so the run has to wait.
@@ -111,7 +112,6 @@ def _decided_on(
 def _verify_bytes(
     cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, sidecar_version: bytes | None
 ) -> Iterator[ReadAnswer]:
-    """For each coalition: whether the bytes match its record of the version."""
     for coalition, version in cleared.request.versions:
         yield _compare_with_record(coalition, form, digest, version, sidecar_version)
 
@@ -123,7 +123,10 @@ def _compare_with_record(
     version: VerifiedRecord[Actuation],
     sidecar_version: bytes | None,
 ) -> ReadAnswer:
-    """Admit bytes with the recorded slot, digest and size. If no digest binds the version, the slot is enough."""
+    """Admit bytes with the recorded asset and partition and, if a digest binds the version, its digest and size.
+
+    A step that is too old to know salts is refused a version with a salted digest.
+    """
     asset, wanted = asset_id(core, form.asset), version.id
     if (version.body.asset, version.body.partition) != (asset, form.partition):
         return _of_another_slot(version.body, asset, form.partition)
@@ -197,7 +200,6 @@ def _explain_mismatch(
 
 
 def _is_rolled_back(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
-    """Whether this node's organization made a version and has rolled it back."""
     return version.member == core.identity.member and "rolled_back" in taken_back(core.holdings, version)
 
 
@@ -233,7 +235,6 @@ def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> s
 def _whereabouts(
     core: CoalitionCore, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]
 ) -> str:
-    """The end of the sentence that says that one version was found and another one is wanted."""
     if wanted.member != core.identity.member:
         return ""
     is_newer = actual.member == wanted.member and actual.body.generation > wanted.body.generation
@@ -244,7 +245,6 @@ def _whereabouts(
 
 
 def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnswer:
-    """The answer for genuine bytes of another asset or partition."""
     wanted, actual = _slot_words(asset, partition), _slot_words(version.asset, version.partition)
     parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
     if version.partition or partition:

@@ -52,10 +52,10 @@ def _has_releases(core: CoalitionCore, form: RefusalForm) -> bool:
 
 
 def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
-    """Keep a refusal, or the failure of a step that read restricted inputs. The oldest is dropped if there are many.
+    """Keep a refusal in memory, truncated. The oldest is dropped if there are many.
 
-    Args:
-        since: set if the request may be a retry. An equal refusal from this time or later is not kept twice.
+    A form with `inputs` reports a failed step. It is kept only if something was withheld from an input, and the answer
+    says what. `since` marks a possible retry: an equal refusal from this time or later is not kept twice.
     """
     now = core.clock.now()
     if form.inputs:

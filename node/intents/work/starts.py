@@ -67,15 +67,16 @@ class _Beginning:
 def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> StartAnswer:
     """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
 
-    Further partitions begin in their order, up to the first that cannot. If that partition is asked for by itself, it
-    is refused with its reason.
+    Every deciding coalition needs a permit that is in force, is this run's, and is unused for the partition. An output
+    whose versions each need approval must go to a store that can hold them back (`form.copies`). Further partitions
+    begin in order, up to the first that cannot. Ask for that partition by itself to learn the reason.
 
     Args:
         since: set if the request may be a retry. An open start of the run from this time or later is returned again.
 
     Raises:
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
-            `adverse_held`, `voted_twice`, `attempts_used`, `store_without_copies`; nothing is begun then.
+            `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or as `clear`. Nothing is begun then.
     """
     linked, asset = together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset)
     decisions.require_permitted(linked, (asset, form.partition))
@@ -101,11 +102,7 @@ def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> Sta
 
 
 def start_twin(core: CoalitionCore, form: StartForm) -> None:
-    """Begin in one coalition the outputs that another one has begun.
-
-    Raises:
-        Refused: as `start`.
-    """
+    """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
     _write_starts(core, *_check_request(core, form, None))
 
 
@@ -163,7 +160,8 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
     """Check that a run may begin an asset under its intent's permit, and collect the earlier work on its partitions.
 
     The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
-    one that has asked for the same. No other run may have begun, except those that this one resumes.
+    one that has asked for the same. No other run may have begun, except those that this one resumes. On a retry
+    (`since`), the permit may have lapsed, but no later record may speak against it.
     """
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     tracked = core.requester.tracked(intent_id)
@@ -211,10 +209,11 @@ def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) 
 
 
 def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
-    """Check that one partition may begin.
+    """Refuse a partition unless the permit lists it, is unused for it, and no other intent has filled its slot.
 
-    Raises:
-        Refused: as `start`.
+    The run's open start, which has no result yet, is reused if the step continues it (`goes_on`) or retries its
+    request. A new start needs a permit in force, and gets the lowest free attempt. If all attempts are used,
+    `_start_group` refuses later.
     """
     permit, intent, asset = beginning.permit, beginning.intent, beginning.asset
     records = beginning.records.get(partition, [])
@@ -240,7 +239,7 @@ def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning
 def _group_neighbours(
     core: CoalitionCore, beginning: _Beginning, ready: Sequence[_Ready]
 ) -> Iterator[list[_Ready]]:
-    """Divide partitions into groups that one start covers: neighbours in the intent, with the same attempt."""
+    """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
     classes = beginning.intent.body.classes
     listed = sorted(
         {slot.partition for output in classes if output.asset == beginning.asset for slot in output.items}
@@ -266,8 +265,8 @@ def _start_group(
 ) -> list[StartAnswer]:
     """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
 
-    Raises:
-        Refused: `attempts_used`.
+    An open start is returned again. If the store has the attempt already, the partitions begin one by one, each with
+    its next free attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
     """
     first, *others = group
     if isinstance(first.basis, bytes):

@@ -29,12 +29,12 @@ from comity.protocol.writing.verified import AnyRecord, only
 
 
 def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationAnswer:
-    """Sign and publish what this organization found in a version.
+    """Sign and publish this organization's verdict on any member's promoted version, even if it will not count.
 
-    If a failed verification counts, the writer's node reacts to it: see `comity.node.core.invalidation`.
+    It `counts` only if it is a failure, and this organization may report on the version. The writer's node then reacts.
 
     Raises:
-        Refused: `not_found`, `form_invalid`, `not_promoted`.
+        Refused: `not_found`, `partition_missing`, `form_invalid`, `not_promoted`.
     """
     version = held_version(core, target_of(core, form.name, form.partition))
     if version.header.outcome != "promoted":
@@ -77,7 +77,7 @@ def checked_everywhere(core: CoalitionCore, form: CheckForm, since: int | None =
 
 
 def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
-    """Sign and publish the result of a check on a version.
+    """Sign and publish the result of a check on a version. A failure below the severity `error` is only `observed`.
 
     If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
 
@@ -85,7 +85,7 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
         since: set if the request may be a retry. An equal report from this time or later is returned again.
 
     Raises:
-        Refused: `not_found`, `form_invalid`.
+        Refused: `not_found`: the id is no version of this asset and partition; `form_invalid`.
     """
     version = core.holdings.get(id_in_form(form.actuation, "actuation"), Actuation)
     slot = (asset_id(core, form.asset), form.partition)
@@ -114,7 +114,6 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
 def _same_result_since(
     core: CoalitionCore, version: AnyRecord, outcome: str, parameters: Mapping[str, int | str], since: int
 ) -> AnyRecord | None:
-    """The newest report of this node, not older than `since`, with the same result of the same check."""
     against, _ = adverse_to({version.id}, core.holdings)
     same = [
         report

@@ -88,8 +88,6 @@ class _ListUse(NamedTuple):
 
 
 class _Change(NamedTuple):
-    """Two successive indexes of a list, and the code of the obligation under which they are compared."""
-
     old_index: bytes
     new_index: bytes
     code: str
@@ -135,7 +133,7 @@ def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> 
 
 
 def _lists_named(core: CoalitionCore, word: str) -> set[str]:
-    """The lists in all rules, in force or not, whose text has a word."""
+    """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
     texts = {
         record.body.rules for coalition in core.coalitions for record in coalition.holdings.every(Policy)
     }
@@ -155,7 +153,10 @@ def _lists_in_rules(text: str) -> frozenset[str]:
 
 
 def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
-    """Fail the versions whose period has ended. Yields None while it reads, so that other work gets its turn."""
+    """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
+
+    Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
+    """
     names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
     revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
     progress = _PROGRESS.setdefault(core.coalitions, _Progress())
@@ -245,7 +246,6 @@ def _obligations_with_list(
 
 
 def _obligations_in_force(core: CoalitionCore, asset: str, list_version: _ListVersion) -> list[Obligation]:
-    """The obligations with a list that the rules in force can put on an asset."""
     policies = (policy for coalition in core.coalitions.present() for policy in coalition.policies)
     return _obligations_with_list(
         core, (term for policy in policies for term in list_obligations(policy, asset)), list_version
@@ -380,7 +380,7 @@ def _period_start(
 
 
 def _excluded(home: Home, old: _ListVersion, new: _ListVersion, code: str) -> set[bytes] | None:
-    """The hashes of the people whom one version of a list admits, and a later one excludes; None if that is unknown."""
+    """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
     if old.index == new.index:
         return set()
     is_same_content = old.content is not None and old.content == new.content
