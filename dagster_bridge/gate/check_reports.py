@@ -44,7 +44,7 @@ class CheckReports:
         Results for a version that exists are reported at once. Others are reported when the step has made the version.
 
         Raises:
-            NodeUnavailable: a failure could not be recorded.
+            NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.
         """
         for check_result in _results_in(result):
             try:

@@ -45,8 +45,8 @@ def compared(
 ) -> dg.Output[Any]:
     """Compare an output with the step's inputs, and return the output to store.
 
-    A copy of a classed column leads to a second decision. Call this before Dagster logs the output's metadata, which
-    the narrower permit may withhold.
+    A new copy of a column with a data class leads to a second decision, which may narrow the permit or raise
+    `StepError`. Call this before Dagster logs the output's metadata, which the narrower permit may withhold.
     """
     name, intent_before = "/".join(key.path), step.answer.intent
 

@@ -52,11 +52,12 @@ def require_enforceable(
 ) -> None:
     """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
 
-    Args:
-        under_permit_of: gives None for an output that needs no such check.
+    The class of the function's value decides. An unknown class passes, as does a value for an IO manager that this op
+    lacks: both are checked later. An output is skipped if `under_permit_of` gives None.
 
     Raises:
-        WriteRefused: it has one.
+        WriteRefused: the permit withholds data that Comity cannot take out of such a value. Or Comity must see the
+            columns, the value has no rows (None, a number, text, bytes or a path), and no place is declared.
     """
     for origin in origins_of(context):
         under_permit = under_permit_of(origin.key)

@@ -68,7 +68,8 @@ class EngineInput:
     def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
         """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
 
-        An engine's digest stays unverified if nothing leads to that engine. Raises as `verify`.
+        Comity hashes the IO manager's table, or else its Spark frame, or else the declared table. If there is none of
+        these, the input stays unverified, and the result is still True. Raises as `verify`.
         """
         media_types = self._recorded_media_types(partitions_in(loading))
         has_digest = any(media_types)
@@ -103,14 +104,17 @@ class EngineInput:
                 )
 
     def load(self, manager: Any, loading: dg.InputContext) -> object:
-        """Load the input. Raises: ReadRefused: its IO manager keeps files, and not the table that was verified."""
+        """Load the input. Raises `ReadRefused` if its declared table has a digest, and its IO manager keeps other data.
+
+        That applies to Comity's IO managers, and those for files or memory. They may only load a value that is not a
+        table, from a function that wrote its table by itself.
+        """
         media_types = [media_type for media_type in self.recorded.values() if media_type]
         if not media_types or not self.is_declared:
             return manager.load_input(loading)
         keeps_files = keeps_by_run(manager) or isinstance(manager, BindsContent)
         if not keeps_files:
             return manager.load_input(loading)
-        # A function that writes its table by itself may have returned a value that tells of it.
         if all(map(is_only_checked, media_types)):
             value_manager = (
                 manager.beside(self.context.instance) if isinstance(manager, BindsContent) else manager
@@ -133,7 +137,10 @@ class EngineInput:
         return list(self.recorded.values())
 
     def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[Target]]) -> None:
-        """Compare each partition with its record. A version without a digest needs no connection."""
+        """Have the node verify each partition, or raise `ReadRefused`. A partition with neither record nor rows passes.
+
+        A missing table raises `InputMissing` if an engine made the recorded digest. Otherwise it stays unverified.
+        """
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (
             contextlib.ExitStack() as stack,
@@ -158,7 +165,6 @@ class EngineInput:
                     if is_in_engine(media_type):
                         raise missing(f"{name} is not in its declared place: {exc}", name) from exc
                 except ReadRefused as exc:
-                    # A partition that was never made has no rows.
                     is_unrecorded_partition = bool(partition) and exc.codes == ["lineage_missing"]
                     if not is_unrecorded_partition or target().has_rows(belongs(partition)):
                         raise

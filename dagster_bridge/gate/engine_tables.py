@@ -108,10 +108,11 @@ class EngineTables:
         *,
         has_query: bool,
     ) -> None:
-        """Check an output before the step's function runs.
+        """Check an output's table before the function runs. Without a query, the function writes the table by itself.
 
         Raises:
-            WriteRefused: the table cannot be replaced, or no look at it could confirm the permit.
+            WriteRefused: with a query, the engine cannot apply the permit or replace the table. Without a query, the
+                declared columns or old rows exceed the permit, or no check can prove an obligation, such as masking.
         """
         with refusing(
             WriteRefused, f"the work on {name_in(context, key)} does not begin", under_permit.answer
@@ -141,7 +142,9 @@ class EngineTables:
         """Write the table of a query. Without a permit, all of it is written.
 
         Raises:
-            WriteRefused: the table stays as it was.
+            WriteRefused: this is a developer's trial, or the query fails or does not fit the table or permit. Under a
+                permit, also if it reads an asset that is not an input, or its partitions cannot be restricted
+                together. The table stays as it was.
         """
         from comity.steps.engines.publishing import publish
 
@@ -217,7 +220,9 @@ class EngineTables:
     def beside_value(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> None:
-        """Look at the declared table of an output whose function has returned a value. It may have written both.
+        """Check the declared table of an output whose function has returned a value. It may have written both.
+
+        A view or a missing table passes. Nothing is checked in a trial, or if the permit allows an unseen result.
 
         Raises:
             WriteRefused: the table has more than the permit allows, or cannot be read.
@@ -270,6 +275,5 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
 def _partition_filters(
     context: StepExecutionContext, key: dg.AssetKey, target: Target, partitions: Iterable[str]
 ) -> dict[str, PartitionFilter]:
-    """For each partition, the condition that selects its rows in the table."""
     node = context.job_def.asset_layer.get(key)
     return {partition: belongs_in(node, partition, target.table.partition_column) for partition in partitions}

@@ -128,7 +128,7 @@ _FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {
 
 
 def failure_of(error: errors.StepError) -> GovernanceFailure:
-    """The failure by which Dagster shows an error."""
+    """The failure by which Dagster shows an error. A retry policy repeats it only if the outcome is `unavailable`."""
     causes: Sequence[Mapping[str, object]] = term_values(error.causes)
     if isinstance(error, errors.NodeUnavailable):
         # The description has the sentence, and programs compare this value as a whole.

@@ -164,10 +164,11 @@ class Gate:
 
     @as_failures()
     def enter(self) -> ComputeWatch | None:
-        """Let the current step's function run.
+        """Let the current step's function run if it is permitted or ungoverned. Returns the inspector of its results.
 
         Raises:
-            GovernanceFailure: it may not.
+            GovernanceFailure: as `step`, or an input fails verification, or an output cannot be held to its permit.
+                A developer's trial is also refused if it may write an engine's table, even without a policy.
         """
         context = current_step()
         if context is None:
@@ -255,10 +256,13 @@ class Gate:
 
     @as_failures()
     def step(self, context: StepExecutionContext) -> GovernedStep | None:
-        """The step with its permit; None if no policy covers it, or if it pools answers and asks by itself.
+        """The step with the node's answer, cached for each attempt. It has no permit if only its inputs are governed.
+
+        Returns None for an ungoverned step, in `ungoverned_tests`, and for a pooled query, which asks by itself.
 
         Raises:
-            GovernanceFailure: it is refused or still deferred, or the node gives no answer.
+            GovernanceFailure: the step is refused, still deferred, or needs a decision and gets none. Or it could
+                replace production's data, under a local node's rules or from a preview without a permit.
         """
         if in_test(context):
             return None
@@ -325,12 +329,9 @@ class Gate:
             return cached
 
     def _require_no_preview(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
-        """Check that a step without a permit does not replace production's data from a preview.
+        """Raise `StepRefused` if a preview's step without a permit makes an asset, or stores where production does.
 
-        In branch deployments of Dagster+ such steps run as before Comity.
-
-        Raises:
-            StepRefused: it does, and the definitions do not say that previews have stores of their own.
+        The step may run with `preview_writes="allow"`, or in a branch deployment of Dagster+.
         """
         preview = step.answer.apart if step is not None else self.options.credential
         if not preview.startswith(PREVIEW):
@@ -353,11 +354,7 @@ class Gate:
         )
 
     def _facts(self, context: StepExecutionContext) -> StepFacts | None:
-        """The facts for a step's intent; None if they are invalid, and no policy is enforced for the step.
-
-        Raises:
-            StepRefused: they are invalid, and a policy may cover the step.
-        """
+        """The facts for a step's intent. Invalid facts raise `StepRefused`, or give None if no policy can cover it."""
         try:
             return step_facts(context, self.options.stores, self.options.unseen)
         except ConfigError as exc:
@@ -371,7 +368,7 @@ class Gate:
         """Ask the node, and wait for its decision. Returns None if the step runs ungoverned.
 
         A step runs without a decision in two cases. The node is unreachable or a setting is wrong, and no policy can
-        cover the step. Or the node has a fault, and all outputs are only observed.
+        cover the step. Or the node has a fault, and all outputs are in audit mode.
 
         Raises:
             StepError: the step is refused or still deferred, or it needs a decision and gets none.
@@ -427,14 +424,14 @@ class Gate:
         raise not_permitted(step_key, answer, self._clock() - began, _RUN_AGAIN)
 
     def _is_observed(self, facts: StepFacts) -> bool:
-        """Whether everything that a step makes is under observation, so that a fault of the node must not stop it."""
+        """Whether everything that a step makes is in audit mode, so that a fault of the node must not stop it."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)
             return governed is not None and governed.observes(facts.made)
         return False
 
     def _form(self, facts: StepFacts) -> StepForm:
-        """The step's request to the node: its facts, with the code, purpose and credential from `govern`."""
+        """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
         options, form = self.options, facts.form
         requester = options.requester
         purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)
@@ -482,7 +479,6 @@ def options_of(definitions: dg.Definitions) -> GateOptions | None:
 
 
 def _outcome_of(error: BaseException) -> str:
-    """The outcome of a run, one of whose steps has failed for good."""
     if not isinstance(error, GovernanceFailure):
         return _FAILED
     outcome: Any = error.metadata[OUTCOME].value

@@ -174,7 +174,6 @@ def _check_options(
     requester: Requester | None,
     ticket: Path | str | None,
 ) -> None:
-    """Check options that exclude each other, or that are given together."""
     if (socket is None) != (not token):
         raise ConfigError("govern() takes socket and token together, or the node directory alone")
     if requester is not None and ticket is not None:
@@ -194,7 +193,7 @@ def _check_definitions(definitions: object) -> None:
 
 
 def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
-    """Put the gate before everything that a run of these definitions can execute, and tell the launcher of it."""
+    """Gate every op, and tell the launcher. Outside notebooks, an op gated with other options raises `ConfigError`."""
     place_step_gates(ProjectStores())
     place_dbt_gate()
     for source in observed_sources(definitions):

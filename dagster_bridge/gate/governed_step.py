@@ -103,11 +103,9 @@ class GovernedStep(Course):
     _has_seen_withheld: bool = False
     """Whether a result came while the permit withheld data, or had columns that the permit does not list."""
     _output_keys: dict[str, dg.AssetKey] | None = None
-    """The result of `outputs_of`."""
     _places: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: `PLACE`."""
     _inputs_by_output: dict[str, list[str] | None] = field(init=False)
-    """The inputs that each output names."""
 
     def __post_init__(self) -> None:
         self._inputs_by_output = {output.asset: output.reads for output in self.form.outputs}
@@ -123,10 +121,11 @@ class GovernedStep(Course):
         )
 
     def begin(self, context: StepExecutionContext) -> None:
-        """Begin the work. The step's inputs are loaded. The starts of its outputs are on disk when this returns.
+        """Verify the inputs that Dagster has not loaded. Under a permit, check the outputs and record their start once.
 
         Raises:
-            StepError: an input was not verified, an output could not be held to its permit, or the work may not begin.
+            StepError: an input fails verification, an output cannot be held to its permit, or the start is refused. Or
+                sealed data would be stored in clear between ops, or a type check would log sealed or withheld values.
         """
         if self.has_started:
             return
@@ -187,11 +186,7 @@ class GovernedStep(Course):
         )
 
     def require_in_place(self, asset: str, writer: str) -> None:
-        """Check that an output may take the place of the version before.
-
-        Raises:
-            WriteRefused: it may not, and its writer does not know another place.
-        """
+        """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_apart`: `writer` would overwrite."""
         if self.answer.way != "staged":
             raise WriteRefused(
                 f"{asset} is to be kept apart ({self.answer.way}), and {writer} cannot do that",
@@ -201,13 +196,9 @@ class GovernedStep(Course):
         self.require_apart(asset, writer)
 
     def require_apart(self, asset: str, writer: str) -> None:
-        """Check that an output of a preview does not take the place of production's.
+        """Raise `WriteRefused` in a preview, unless `preview_writes="allow"` says that previews have their own stores.
 
-        Args:
-            writer: the store that does not know previews, in words.
-
-        Raises:
-            WriteRefused: it does, and the definitions do not say that previews have stores of their own.
+        `writer` names a store that does not know previews, and so would replace production's data.
         """
         if self.answer.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
@@ -221,12 +212,10 @@ class GovernedStep(Course):
     def require_recordable(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
-        """Check that an output without a digest may be made.
+        """Raise `WriteRefused` for an output without a digest, if a policy may cover it or an asset before its step.
 
-        One step may make governed and other assets. The others are only listed in its permit.
-
-        Raises:
-            WriteRefused: it may not.
+        Nobody could verify such data. They still pass with `unbound_writes="allow"`, and with `"recorded"` if the
+        node's record can say that it has no digest.
         """
         writes = self.unbound.writes
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
@@ -351,7 +340,11 @@ class GovernedStep(Course):
                 )
 
     def _begin_outputs(self, context: StepExecutionContext) -> None:
-        """Check that this op's outputs can be held to their permit, and have the node record their start."""
+        """Check that this op's outputs can be held to their permit, and have the node record their start.
+
+        With dbt or Comity's IO managers, only the permitted outputs start. Any other unpermitted output, or none to
+        start, raises `StepRefused`. An op that makes no asset starts all permitted outputs of its graph.
+        """
         op_outputs = list(self.outputs_of(context))
         keys = [key for _, key in op_outputs]
         self.dbt = dbt_models(context, keys, self.tables)
@@ -393,7 +386,11 @@ class GovernedStep(Course):
     def _prepare_stores(
         self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """Check that each output's store can keep to the permit, in a step without dbt. Returns the partitions."""
+        """The partitions to start in a step without dbt. Raises `StepError` if a store cannot keep to the permit.
+
+        Only Comity's IO managers can leave out unpermitted partitions, or keep a result apart from production's. In a
+        preview, other stores need `preview_writes="allow"`, and must not have production's known location.
+        """
         if self.answer.apart and self.unbound.previews == "refuse":
             for name, writer in written_in_place(context):
                 self.require_apart(name, writer)
@@ -441,8 +438,8 @@ class GovernedStep(Course):
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
         """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.
 
-        Raises:
-            WriteRefused: one of them cannot be held to its permit, or would replace production's table.
+        These raise `WriteRefused` if they cannot be held to their permit, or must be kept apart from production's table
+        and are not. An output whose function may return a data frame (`unknown`) can be refused only in a preview.
         """
         makings = self.tables.makings(context)
         for key, making in makings.items():
@@ -471,11 +468,7 @@ class GovernedStep(Course):
             self.note_place(context, key, self.tables.place(context, key), "its engine")
 
     def note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
-        """Note the place of an output, and check that a preview has another one than production.
-
-        Raises:
-            WriteRefused: the definitions say that previews have stores of their own, and this one has not.
-        """
+        """Note the digest of an output's location. Raises `WriteRefused` if a preview has production's last one."""
         asset = name_in(context, key)
         if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
             raise WriteRefused(
@@ -489,7 +482,7 @@ class GovernedStep(Course):
     def _permitted_models(
         self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """The outputs of the models that dbt may build. The run's log names the others."""
+        """The outputs of the dbt models whose selected partitions are all permitted. Raises as `require_in_place`."""
         permitted: list[PermittedOutput] = []
         left_out: list[str] = []
         for key in keys:
@@ -508,11 +501,11 @@ class GovernedStep(Course):
         return [output for output in listed if output is not None and output.mode in PERMITTED]
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
-        """Verify the governed inputs that Dagster does not load, if their data can be found.
+        """Verify the governed inputs that are still unread, in their declared places, unless `unbound_reads="allow"`.
 
         Raises:
-            ReadRefused: the data of an input are not those of its record, or cannot be found and the definitions do not
-                allow that.
+            ReadRefused: no record vouches for the data, or an input stays unverified under `unbound_reads="refuse"`.
+            InputMissing: a declared file is missing, or a table that its engine has hashed.
         """
         read = {asset for asset, _ in self.reads}
         unread = {step_input.asset for step_input in self.form.inputs} - read

@@ -81,7 +81,10 @@ class ManagedOutput(SavedOutput):
         )
 
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
-        """The content of a stored partition; `UNBOUND` if it cannot be found or hashed."""
+        """The content of a stored partition; outside lakes, `UNBOUND` (no digest) if it cannot be read back or hashed.
+
+        Raises `UnwritableError` if the data exceed the permit, or if Comity has to see them and cannot.
+        """
         if self.given is not None:
             lakes = self._step.lakes.get(self._key)
             if lakes:

@@ -89,18 +89,16 @@ def _may_pass_value(call: Any) -> bool:
 
 
 def _last_name(node: ast.expr | None) -> str:
-    """The last part of a name such as `dg.MaterializeResult`."""
     if isinstance(node, ast.Attribute):
         return node.attr
     return node.id if isinstance(node, ast.Name) else ""
 
 
 def begin_locally(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
-    """Say in the log which rules there are, and check that the step leaves production's data alone.
+    """If a developer's local node has rules, raise `StepRefused` for a step that could replace production's data.
 
-    Raises:
-        StepRefused: it may write where production does, and the definitions do not say that previews have their own
-            stores.
+    Such a step returns no value, or its IO manager may store outside the folders of the node and Dagster's instance.
+    Checks, observations and values that ops pass on in files are allowed. So is any step if `writes` is `allow`.
     """
     if not answers(node.home):
         context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")

@@ -93,7 +93,7 @@ class ProjectStores:
 
     @as_failures()
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
-        """Load an input. Its record must vouch for what the IO manager loads.
+        """Load an input, and verify it if it is governed. `unbound_reads="allow"` exempts the project's own stores.
 
         Raises:
             GovernanceFailure: the step may not go on, or no record vouches for the input.
@@ -196,8 +196,11 @@ class ProjectStores:
     ) -> dg.Output[Any]:
         """Take out of a value what its permit withholds, before an IO manager of the project gets it.
 
+        Other outputs stay as they are: those without a permit or a value, in an engine, or for Comity's own stores.
+
         Raises:
-            WriteRefused: the value cannot be brought within its permit, or does not fit into the table that exists.
+            WriteRefused: the output cannot be held to its permit, kept apart if it must be, or fitted to the existing
+                table. Or a required digest or subject index is impossible, code changed, or a blocking check failed.
         """
         step, key = _step_and_asset(gate, context, output)
         if step is None or key is None:
@@ -263,10 +266,10 @@ class ProjectStores:
 
     @as_failures()
     def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
-        """Have the node record what was stored, before Dagster says that it was made.
+        """Write a query's table, even without a permit. Under a permit, record any output before Dagster reports it.
 
         Raises:
-            GovernanceFailure: the node does not record it.
+            GovernanceFailure: the table cannot be written, stored data fail their check, or the node records nothing.
         """
         step_context = context.step_context
         step, key = _step_and_asset(gate, step_context, output)
@@ -286,7 +289,11 @@ class ProjectStores:
     def _record_kept(
         self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
-        """Record what an IO manager, dbt or the function has stored."""
+        """Check and record what dbt, the function or a project's IO manager has stored. Refused data stay stored.
+
+        Raises `WriteRefused` if they exceed the permit, or lack a digest that `unbound_writes` demands. An allowed
+        output without a digest gets no record if the node cannot record such outputs.
+        """
         step_context = context.step_context
         manager = _storing_manager(step_context, key, output)
         if isinstance(manager, BindsContent):
@@ -329,7 +336,7 @@ class ProjectStores:
 def _hand_over_stored(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> KeptOutput:
-    """Hand over an output that dbt or its function has stored."""
+    """Prepare the check of data that dbt or the function stored. Refuse a restricted model from another program."""
     name = name_in(context, key)
     kept_output = cast("KeptOutput", ManagedOutput(step, context, key, None, output))
     built = step.dbt.built(name) if step.dbt is not None else None
@@ -347,7 +354,6 @@ def _hand_over_stored(
 
 
 def _require_no_obstacle(under_permit: OutputUnderPermit, kind: type, value: object = None) -> None:
-    """Refuse an output after the work, if a value of this class cannot be held to its permit."""
     if obstacle := under_permit.obstacle(kind):
         raise refused_late(under_permit, obstacle, value)
 
@@ -369,11 +375,7 @@ def _report_versions(
 
 
 def _require_placed_beside(under_permit: OutputUnderPermit, value: object) -> None:
-    """Look at the declared place of an output that one of Comity's IO managers is about to store.
-
-    Raises:
-        WriteRefused: the function has also written its table there, with more than the permit allows.
-    """
+    """Refuse an output for Comity's IO manager if its declared path also holds a table that exceeds the permit."""
     if under_permit.place is None or callable(under_permit.place) or isinstance(value, WrittenFile):
         return
     path = data_at(under_permit.place, under_permit.permitted.partition)

@@ -48,7 +48,8 @@ def value_to_store(
 ) -> tuple[Any, ValueSummary]:
     """Restrict a value to its permit. Returns the value for the IO manager, and a description of it.
 
-    `lakes` has the partitions of an output in a lake table. Raises as `narrowed`.
+    Raises `UnwritableError` if the value cannot be restricted, for all partitions alike, or does not fit the existing
+    table. For partitions in Delta or Iceberg (`lakes`), it also raises if old rows that stay would break the permit.
     """
     value, had_data = output.value, has_files(manager, context, output)
     if value.__class__.__module__ == "builtins" and not (
@@ -108,8 +109,9 @@ def _read_back(
 ) -> MeasuredVersion:
     """Hash a stored partition, and check the whole of it against the permit: a store may keep older rows.
 
-    If older rows are possible and Comity sees no table, the content names no rows or columns. A strict permit then
-    refuses the output, unless the IO manager only writes. Raises as `stored_content`.
+    If older rows are possible and Comity sees no table, the content names no rows or columns. If a policy withholds
+    data or lists the columns (`is_strict`), such an output is refused, unless the IO manager only writes.
+    Raises as `stored_content`.
     """
     partition = under_permit.permitted.partition
     loading, paths = to_load(context, value, partition), files_of(manager, context)

@@ -63,13 +63,13 @@ def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
 def subjects_of(
     context: StepExecutionContext, key: dg.AssetKey, value: object, *, keeps_class: bool
 ) -> tuple[object, dict[str, Subjects]]:
-    """The value to store, and its subjects by partition. A query is executed here, once, so both have the same rows.
+    """The value to store and, if the asset names a column of subjects, the people in each partition.
 
-    Args:
-        keeps_class: whether the store has to get a value of the same class. A relation of DuckDB cannot stay one.
+    A query is executed here, once, so both have the same rows.
 
     Raises:
-        UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects.
+        UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects. Or it is
+            pandas on Spark, or a DuckDB relation that the store has to get as a relation (`keeps_class`).
     """
     column, partitions = subject_column(metadata_in(context, key)), partitions_of(context, key)
     if not column:

@@ -97,9 +97,7 @@ def _with_assets_and_resources(
 def _set_apart(definitions: dg.Definitions, outside: str, moved_keys: Mapping[str, str]) -> Iterator[Any]:
     """The assets of a project. Those that it does not make are named in `outside`, a domain that no policy covers.
 
-    Args:
-        moved_keys: the new keys of the project's own IO managers, by their former keys. They load these assets,
-            because only they have them.
+    Only the project's own IO managers can load these assets. `moved_keys` has their new keys, by their former keys.
     """
 
     def apart(spec: dg.AssetSpec) -> dg.AssetSpec:
@@ -151,7 +149,7 @@ class Samples(dg.IOManager):
         """Read the sample, as the kind of table that the input asks for.
 
         Raises:
-            InputMissing: there is no sample, or it is not a table.
+            InputMissing: the sample is missing or unreadable, or the project has no rules yet that keep results apart.
         """
         from comity.steps.tables.arrow import parse_table
         from comity.steps.tables.data_frames import WantedTableType

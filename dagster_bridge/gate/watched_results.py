@@ -36,7 +36,7 @@ class WatchedResults:
 
     @as_failures()
     def look(self, result: object) -> object:
-        """The part of a result that Dagster may see.
+        """Report a result's checks, and return it. If data are withheld or sealed, only outputs keep their metadata.
 
         Raises:
             WriteRefused: it sets Comity's own metadata, or reports a materialization that needs a permit.
@@ -51,7 +51,6 @@ class WatchedResults:
         return step.passed_on(result) if step is not None and (step.has_permit or step.has_sealed) else result
 
     def _require_no_reserved_metadata(self, result: object) -> None:
-        """Refuse a result with metadata that only the bridge may set."""
         untyped: Any = result
         if not isinstance(
             result, (dg.Output, dg.MaterializeResult, dg.AssetMaterialization, dg.AssetObservation)

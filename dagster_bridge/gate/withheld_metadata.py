@@ -86,5 +86,4 @@ def _bare_checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResul
 
 
 def _count_entries(*attached: Any) -> int:
-    """Entries of mappings, and one for each text."""
     return sum(1 if isinstance(attachment, str) else len(attachment) for attachment in attached if attachment)
