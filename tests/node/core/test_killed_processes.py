@@ -39,16 +39,8 @@ READY_S = 60.0
 DECIDED_S = 60.0
 COMMITS = [f"{when} the commit of {kind}" for kind in mortal_node.COMMITS for when in ("before", "after")]
 MESSAGES = ["before ask 1", "before ask 2", "before ask 3", "after answer 1", "after answer 2"]
-CHOSEN = [
-    "before the commit of ask",
-    "before ask 2",
-    "after answer 1",
-    "after the commit of vote",
-    "after the commit of permit",
-    "after the commit of start",
-    "after the commit of actuation",
-]
-"""One boundary for each state that a store can be left in. `test_crashes.py` tries all of them in memory."""
+CHOSEN = ["before ask 2", "after the commit of start", "after the commit of actuation"]
+"""Kills during the vote, during the work, and after it. `test_crashes.py` tries all boundaries in memory."""
 # Between the commit of a vote and its answer nothing takes effect.
 VOTES = ["before the commit of vote", "before the answer"]
 

@@ -23,14 +23,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 
 @pytest.fixture(params=[True, False], ids=["gossip", "no-gossip"])
-def coalition(request: pytest.FixtureRequest, *, thorough: bool) -> Iterator[dict[str, Organization]]:
+def coalition(request: pytest.FixtureRequest) -> Iterator[dict[str, Organization]]:
     """Four organizations with their nodes running: nothing depends on gossip."""
-    if request.param and not thorough:
-        pytest.skip("the processes of all other tests gossip: set COMITY_THOROUGH=1")
     with founded_organizations(gossip=request.param) as members:
         yield members
 
 
+@pytest.mark.thorough("test_api_steps.py has these decisions, and test_governing.py has processes and a kill")
 def test_four_processes_decide_together(coalition: dict[str, Organization]) -> None:
     north, south, institute = (coalition[member] for member in (NORTH, SOUTH, INSTITUTE))
     for organization in coalition.values():
