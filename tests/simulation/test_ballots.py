@@ -23,7 +23,10 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.next_epoch import EpochChooser
 from comity.protocol.exchange.frames import PageFrame
 
-SEEDS, THOROUGH_SEEDS = 30, 1_000
+SEEDS, THOROUGH_SEEDS = (*range(15), 22), 1_000
+"""An ordinary run includes each seed that is listed with a planted fault."""
+FURTHER = pytest.mark.thorough("test_ballots.py has other cases of this test")
+RECOVERY_SEEDS = [pytest.param(seed, marks=[FURTHER] if seed % 3 else []) for seed in range(12)]
 BACK_S = 10.0
 """Seconds after the storm in which everybody comes back."""
 CHOSEN_S = 60.0
@@ -82,14 +85,15 @@ def weather(seed: int) -> Ballots:
 def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: each fault has to happen, too."""
     counts: Counter[str] = Counter()
-    for seed in range(int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else SEEDS))):
+    wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
+    for seed in range(wanted) if wanted else SEEDS:
         counts.update(weather(seed).counts)
     changes = ("joined", "dismissed", "renewed")
     faults = ("kill", "power", "disk", "restored", "lost", "deaf", "parted")
     assert all(counts[what] >= 2 for what in changes + faults), counts
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 @pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
@@ -112,7 +116,7 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
     town.check_epochs()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 @pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
@@ -198,12 +202,12 @@ def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "seed"),
     [
-        (planted_commits_below, 2),
-        (planted_no_lock, 3),
+        pytest.param(planted_commits_below, 2, marks=FURTHER),
+        pytest.param(planted_no_lock, 3, marks=FURTHER),
         (planted_small_quorum, 0),
-        (planted_former_quorum, 0),
-        (planted_silence, 14),
-        (planted_quick_restoration, 22),
+        pytest.param(planted_former_quorum, 0, marks=FURTHER),
+        pytest.param(planted_silence, 14, marks=FURTHER),
+        pytest.param(planted_quick_restoration, 22, marks=FURTHER),
         (planted_slow_disk, 0),
     ],
 )
@@ -214,7 +218,7 @@ def test_planted_faults_are_found(
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        all_of(seed, *range(SEEDS))
+        all_of(seed, *SEEDS)
 
 
 def all_of(*seeds: int) -> None:

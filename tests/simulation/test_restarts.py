@@ -16,7 +16,8 @@ from comity.node.core.core import CoalitionCore
 from crashing import Death, MortalStore
 from restarts import DEADLINE_S, Storm, Town
 
-SEEDS, THOROUGH_SEEDS = 12, 96
+SEEDS, THOROUGH_SEEDS = (*range(5), 8), 96
+"""An ordinary run includes each seed that is listed with a planted fault."""
 
 
 def told(seed: int, storm: Storm | None = None) -> Town:
@@ -65,7 +66,8 @@ def weather(seed: int) -> Town:
 def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: every fault has to happen, too."""
     counts: Counter[str] = Counter()
-    for seed in range(int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else SEEDS))):
+    wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
+    for seed in range(wanted) if wanted else SEEDS:
         counts.update(weather(seed).counts)
     assert all(counts[what] >= 2 for what in ("kill", "power", "disk", "full", "deaf")), counts
 
@@ -128,7 +130,7 @@ def test_planted_faults_are_found(
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        all_of(seed, *range(SEEDS))
+        all_of(seed, *SEEDS)
 
 
 def all_of(*seeds: int) -> None:

@@ -192,7 +192,8 @@ def test_every_way_gives_the_same_table(
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
         frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
         ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restricted_whole(frame, permitted))}
-        for kind, database in databases.items():
+        # engines/test_same_as_arrow.py compares the engines on the other types.
+        for kind, database in databases.items() if thorough or "uuid" in table.column_names else ():
             database.load(table)
             ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
         for way, (actual, count) in ways.items():

@@ -24,6 +24,7 @@ from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import VISITS, made_up_visits, open_site
 
 LEAST = 5
+FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
 
 
@@ -54,7 +55,7 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
     }
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
 def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None:
     chance, numbers = random.Random(seed), np.random.default_rng(seed)
     table = made_up_visits(seed, 500, 900)
@@ -205,7 +206,7 @@ def analyst_finds(path: Path, seed: int, *, let_go: bool) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=FURTHER)])
 def test_no_two_answers_give_a_figure_of_few_persons(tmp_path: Path, seed: int) -> None:
     assert analyst_finds(tmp_path / "memory", seed, let_go=False) == []
 

@@ -27,6 +27,7 @@ pytestmark = [
 KINDS = [pd.DataFrame, pl.DataFrame, pl.LazyFrame, pa.Table, pa.RecordBatchReader, duckdb.DuckDBPyRelation]
 PLACES = ["files", "csv", "duckdb", "file", "saved"]
 DAYS = {"days": [3, 0, 8]}
+FURTHER = pytest.mark.thorough("test_step_tables.py has each store, and a partition, in other cases")
 
 
 def placed(name, place, **options):
@@ -303,8 +304,15 @@ def managers():
     }
 
 
-@pytest.mark.parametrize("partition", ["", "a"])
-@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+@pytest.mark.parametrize(
+    ("store", "partition"),
+    [
+        ("data", ""),
+        pytest.param("data", "a", marks=FURTHER),
+        pytest.param("study.duckdb", "", marks=FURTHER),
+        ("study.duckdb", "a"),
+    ],
+)
 @pytest.mark.mostly_slow(4)
 def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
     first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
