@@ -17,6 +17,7 @@ print(connection.sql("from partner_export").columns)
 
 
 @pytest.mark.slow
+@pytest.mark.thorough("test_engine_glue.py and test_checked_tables.py have queries and checked tables")
 def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
     terminal = QuickTerminal(place)
     try:

@@ -316,6 +316,21 @@ FORMS = [
     of_its_own_yesterday,
 ]
 every_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
+MAIN = (
+    plain,
+    coroutine,
+    generator,
+    returned_generator,
+    multi_asset,
+    graph_asset,
+    graph_multi_asset,
+    other_key,
+    of_days_in_one_run,
+)
+FURTHER = pytest.mark.thorough("test_forms_matrix.py has this refusal for each kind of function")
+main_forms = pytest.mark.parametrize(
+    "form", [pytest.param(form, marks=() if form in MAIN else FURTHER, id=form.__name__) for form in FORMS]
+)
 
 
 MADE: list[tuple[dict[str, bytes], tuple[str, str]]] = []
@@ -392,7 +407,7 @@ def unit(result: dg.ExecuteInProcessResult) -> str:
     return next(event.step_key or "" for event in result.all_events if event.is_step_failure)
 
 
-@every_form
+@main_forms
 def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(
     node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]
 ) -> None:
@@ -440,7 +455,7 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
     )
 
 
-@every_form
+@main_forms
 def test_no_form_parses_an_input_that_is_not_admitted(
     node: FakeNode, tmp_path: Path, form: Callable[[Note], Form], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -88,30 +88,37 @@ async def apart(function: Any, *args: Any, **kwargs: Any) -> Any:
     return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
 
 
-async def test_a_webserver_and_a_daemon_launch_what_is_permitted(place: Path, tmp_path: Path) -> None:
+async def test_a_webserver_and_a_daemon_launch_what_is_permitted(
+    place: Path, tmp_path: Path, *, thorough: bool
+) -> None:
     """One service for all: its four programs, and not what they do, take the time."""
     async with serving(place, tmp_path) as (house, dagster, here):
-        await runs_are_permitted_refused_and_narrowed(house, dagster)
+        await runs_are_permitted_and_refused(house, dagster)
         await an_agent_launches_by_graphql_with_its_own_key_and_once(house, dagster)
-        await a_run_is_held_over_restarts_of_daemon_and_node_and_released(house, dagster, here)
+        # test_launcher.py has narrowed runs, and held runs that outlive their daemon and their node.
+        if thorough:
+            await a_run_is_narrowed(dagster)
+            await a_run_is_held_over_restarts_of_daemon_and_node_and_released(house, dagster, here)
 
 
-async def runs_are_permitted_refused_and_narrowed(house: RunningHouse, dagster: Service) -> None:
+async def runs_are_permitted_and_refused(house: RunningHouse, dagster: Service) -> None:
     good = await apart(dagster.launch, job="apart")
     bad = await apart(dagster.launch, "forbidden/x")
     await apart(dagster.run_until, good, "SUCCESS", outcome="execute", launch="handed")
-    # Not before: if this run made `plain/a` first, the step of the other would ask again.
-    both = await apart(dagster.launch, "plain/a", "forbidden/x")
     await apart(dagster.run_until, bad, "FAILURE", outcome="refuse", reason="forbidden_class")
-    state = await apart(dagster.run_until, both, "CANCELED", outcome="restrict")
-    child = state.tags["comity/narrowed_to"]
-    await apart(dagster.run_until, child, "SUCCESS", continues=both)
     (event,) = await apart(dagster.metadata, bad)
     assert "comity/table" in event["metadata"]
     assert "comity/votes" in event["metadata"]
     # One decision for each step: the launch has asked for what the step has used.
     intents = await house.ask(lambda client: client.intents(), "reader")
     assert [sum(each["run"] == run for each in intents) for run in (good, bad)] == [1, 1]
+
+
+async def a_run_is_narrowed(dagster: Service) -> None:
+    both = await apart(dagster.launch, "plain/a", "forbidden/x")
+    state = await apart(dagster.run_until, both, "CANCELED", outcome="restrict")
+    child = state.tags["comity/narrowed_to"]
+    await apart(dagster.run_until, child, "SUCCESS", continues=both)
 
 
 async def a_run_is_held_over_restarts_of_daemon_and_node_and_released(
