@@ -18,7 +18,7 @@ from _pytest.assertion import rewrite
 from hypothesis import settings
 
 ROOT = Path(__file__).resolve().parents[1]
-ALL_SLOW = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
+SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow(_file)?\b", re.MULTILINE)
 THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
 _cases = defaultdict[str, Iterator[int]](itertools.count)
@@ -39,9 +39,6 @@ def pytest_report_header() -> str:
 def pytest_configure(config: pytest.Config) -> None:
     """Workers get the tests in our order. Otherwise xdist would begin with the largest groups."""
     config.option.loadscopereorder = False
-    config.addinivalue_line(
-        "markers", "mostly_slow(n): the first case and every n-th are quick, the others `slow`"
-    )
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -73,16 +70,24 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return True
     if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
         return None
-    return True if ALL_SLOW.search(collection_path.read_text(encoding="utf-8")) else None
+    text = collection_path.read_text(encoding="utf-8")
+    return True if SLOW_FILE.search(text) and "pytest.mark.quick" not in text else None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the slow cases of a matrix. In a run of all files, one worker gets the quick tests of a file."""
+    """Mark the slow cases of a matrix, and the slow tests of a file."""
     mostly = item.get_closest_marker("mostly_slow")
     if mostly and next(_cases[item.nodeid.partition("[")[0]]) % mostly.args[0]:
         item.add_marker(pytest.mark.slow)
-    if is_whole(item.config) and not any(map(item.get_closest_marker, ("slow", "xdist_group"))):
-        item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
+    if item.get_closest_marker("slow_file") and not item.get_closest_marker("quick"):
+        item.add_marker(pytest.mark.slow)
+    if is_whole(item.config) and not item.get_closest_marker("xdist_group"):
+        item.add_marker(pytest.mark.xdist_group(file_group(item)))
+
+
+def file_group(item: pytest.Item) -> str:
+    """In a run of all files, one worker gets a whole file, so that its fixtures are made once."""
+    return f"{item.path.parent.name}.{item.path.stem}"
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -91,12 +96,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start with slow groups and other slow tests, and end with cheap files, so that no worker waits at the end."""
+    """Start with the groups that tests name, and end with cheap files, so that no worker waits at the end."""
 
     def place(item: pytest.Item) -> int:
-        if item.get_closest_marker("slow"):
-            return 0 if item.get_closest_marker("xdist_group") else 1
-        return 3 if item.nodeid.startswith(CHEAP) else 2
+        if item.nodeid.startswith(CHEAP):
+            return 2
+        group = item.get_closest_marker("xdist_group")
+        return 0 if group and group.args != (file_group(item),) else 1
 
     items.sort(key=place)
 

@@ -24,7 +24,6 @@ from comity.protocol.writing.identifiers import pattern_matches
 from scripted import _CODE, copy, make
 from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 
-pytestmark = pytest.mark.xdist_group("rule_lines")
 PEOPLE = pd.DataFrame(
     {
         "patient_id": [f"p{n}" for n in range(6)],
@@ -62,8 +61,9 @@ def write(export="", patients="", text=POLICY):
     return Path("comity/policy.toml")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def running():
+    """A node for each test, because every publication lengthens the chain that the next one verifies."""
     with studies() as here:
         north = serving(here, NORTH)
         (north.home / "data").mkdir()
@@ -71,7 +71,7 @@ def running():
         yield north
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def reader(running):
     return agent(running)
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import nacl.bindings
 
+from comity.node.coalition import coalition_file
 from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
@@ -30,6 +31,8 @@ def take_shortcuts() -> None:
     _pass_over_loaded_modules()
     _read_records_once()
     _list_own_sources_once()
+    # A node remembers two coalition files, and a test has many nodes in one process.
+    coalition_file._parsed = functools.lru_cache(32)(coalition_file._parsed.__wrapped__)
     # Ed25519 is deterministic, and all nodes of a test check the same records. A failed check is not remembered.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))

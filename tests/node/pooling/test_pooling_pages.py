@@ -25,7 +25,6 @@ def run_script(page, member, monkeypatch):
     return runpy.run_path("script.py")
 
 
-@pytest.mark.thorough("test_pooled_queries.py has queries and proofs, test_pooling_with_other_parts.py lists")
 def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (terms,), (rule,) = blocks("pool.md", "toml"), blocks("offer.md", "toml")
