@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import cProfile
 
+import pytest
 from msgspec.structs import replace
 
 from benches.hierarchy import LEAF, Hierarchy
@@ -14,6 +15,8 @@ from comity.protocol.writing.body_decoding import decode_body
 from regions import Border, above, recognition_of
 from stories import permit_of
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
+
+pytestmark = pytest.mark.slow
 
 
 def test_one_result_is_pooled_over_three_levels_and_a_leaf_costs_the_same():

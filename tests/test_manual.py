@@ -42,6 +42,7 @@ DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*
 NAVIGATION, REDIRECTS = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").split("redirect_maps:")
 
 
+@pytest.mark.slow
 def test_the_reference_is_what_the_code_gives() -> None:
     pages = reference.generated_pages()
     outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
@@ -61,6 +62,7 @@ def test_addresses_that_releases_name_lead_somewhere() -> None:
     assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
 
 
+@pytest.mark.slow
 def test_the_product_names_only_pages_and_headings_of_today() -> None:
     folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]

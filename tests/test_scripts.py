@@ -97,6 +97,7 @@ def used_by(folder: Path, beside: Path | None = None) -> set[str]:
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "folders", "beside"),
     [("bench", ["benches"], ROOT / "tests/support"), ("demo", ["demo_main"], None)],
@@ -135,6 +136,7 @@ def test_each_python_that_is_asked_for_has_its_own_environment(wish: str, venv: 
     assert venv_for(wish).stdout == venv
 
 
+@pytest.mark.slow
 def test_a_version_finds_what_pyenv_has_behind_a_shim_that_does_not_run(tmp_path: Path) -> None:
     shim = tmp_path / "shims" / f"python{HERE}"
     python = tmp_path / "versions" / f"{HERE}.0" / "bin/python"
@@ -146,6 +148,7 @@ def test_a_version_finds_what_pyenv_has_behind_a_shim_that_does_not_run(tmp_path
     assert venv_for(HERE, PYENV_ROOT=str(tmp_path), PATH=path).stdout == f".venv-{HERE}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wish", ["3.9", "/no/such/python"])
 def test_a_python_that_is_not_there_is_not_replaced_by_another(wish: str) -> None:
     done = venv_for(wish)
@@ -200,6 +203,7 @@ def test_a_file_of_uv_stays_too(bare: ModuleType, tmp_path: Path) -> None:
     assert bare.uv_variables({"index-url": "https://index.example/simple"}) == {}
 
 
+@pytest.mark.slow
 def test_pip_variables_are_stronger_than_its_files(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", "https://variable.example/simple")
     assert bare.pip_settings()["index-url"] == "https://variable.example/simple"
@@ -216,6 +220,7 @@ def test_each_requirement_has_a_tested_version_and_no_index_is_named():
         assert list(wanted.specifier.filter(versions)), f"{wanted}: run scripts/renew-versions --keep"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
 def test_the_tested_version_is_installed_unless_the_index_lacks_it(tmp_path, tested, installed):
     for version in "12":

@@ -234,6 +234,7 @@ def codes_in_page(text: str) -> Codes:
     return found
 
 
+@pytest.mark.slow
 def test_the_code_uses_codes_of_every_family() -> None:
     assert {family for _, family in CALLS.values()} == set(codes_in_code())
 
@@ -246,6 +247,7 @@ def test_codes_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
     assert sorted(page.get(family, set()) - code[family]) == [], "in docs/spec/causes.md, and not used"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [CAUSES, NEEDS])
 def test_parameters_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
     """`name` where every call gives it, (`name`) where some do."""
@@ -346,6 +348,7 @@ def python_files() -> list[Path]:
     return [p for folder in folders for p in sorted((ROOT / folder).rglob("*.py")) if p != Path(__file__)]
 
 
+@pytest.mark.slow
 def test_references_from_code_resolve() -> None:
     problems: list[str] = []
     seen = 0
@@ -420,6 +423,7 @@ def test_limits_in_pages_are_those_of_the_code() -> None:
 # tests/threats.toml and ARCHITECTURE.md
 
 
+@pytest.mark.slow
 def test_threats_are_shown_by_tests_that_exist() -> None:
     groups = tomllib.loads((ROOT / "tests/threats.toml").read_text(encoding="utf-8"))
     threats = [threat for group in groups.values() for threat in group]

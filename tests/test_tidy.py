@@ -128,6 +128,7 @@ OF_MODULES: Final = (long_functions, relative_imports, bare_excepts, missing_doc
 OF_TESTS: Final = (mocks, sleeps)
 
 
+@pytest.mark.slow
 def test_every_file_keeps_the_rules() -> None:
     files = all_python_files()
     assert len(files) > 100
@@ -183,6 +184,7 @@ def circle_in(sources: dict[str, str]) -> list[str]:
     return []
 
 
+@pytest.mark.slow
 def test_no_files_import_each_other_in_a_circle() -> None:
     sources = {
         ".".join(("comity", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__"): text
@@ -235,6 +237,7 @@ def dead_links(page: Path, text: str) -> Iterator[str]:
             yield f"{target}: no such heading"
 
 
+@pytest.mark.slow
 def test_links_between_documents_resolve() -> None:
     pages = markdown_files()
     assert ROOT / "CONTRIBUTING.md" in pages
@@ -245,6 +248,7 @@ def test_links_between_documents_resolve() -> None:
     ] == []
 
 
+@pytest.mark.slow
 def test_nobody_is_told_to_install_comity_from_an_index() -> None:
     """It is on none, so the package of this name could be anybody's."""
     pages = [
@@ -326,6 +330,7 @@ def holds_float(part: object, seen: set[int]) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_no_form_holds_a_float() -> None:
     structs = protocol_structs()
     assert structs

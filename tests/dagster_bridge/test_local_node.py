@@ -138,6 +138,7 @@ def errors(result: dg.ExecuteInProcessResult) -> str:
     return "\n".join(str(each.step_failure_data.error) for each in result.all_events if each.is_step_failure)
 
 
+@pytest.mark.slow
 def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -285,6 +286,7 @@ def test_many_processes_start_one_node(project: Path) -> None:
     assert local_node_for(project).log.read_text().count("node_ready") == 1
 
 
+@pytest.mark.slow
 def test_a_missing_node_is_no_sign_of_development(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(chosen_place(None, project, notebook=False), LocalNode)
     # A variable that its job could not fill.

@@ -165,6 +165,7 @@ def test_nothing_starts_after_the_end(tmp_path: Path) -> None:
         supervisor.run(["/bin/true"], Account(), ENV, tmp_path, 1)
 
 
+@pytest.mark.slow
 def test_accounts_cannot_look_into_each_others_folders(tmp_path: Path) -> None:
     for folder in (tmp_path, *tmp_path.parents):
         if not folder.stat().st_mode & 0o001 and os.geteuid() == 0 and folder != Path("/"):

@@ -62,11 +62,13 @@ def promtool() -> str:
     return tool("promtool", "prometheus")
 
 
+@pytest.mark.slow
 def test_prometheus_takes_the_rules() -> None:
     said = said_by(promtool(), "check", "rules", ALERTS)
     assert f"{len(rules())} rules found" in said
 
 
+@pytest.mark.slow
 def test_each_alert_fires_when_it_should_and_not_else(tmp_path: Path) -> None:
     cases = tmp_path / "cases.yaml"
     cases.write_text(CASES.read_text().replace("[ALERTS]", f"[{ALERTS}]"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from comity.gossip import handshakes
@@ -43,6 +44,7 @@ def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_
     assert len(gate._members) == handshakes.PEERS_MAX
 
 
+@pytest.mark.slow
 async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery: trio.Nursery) -> None:
     road, seed = Road("noise", nursery), seed_of("guest")
     north, south = await road.start("north", echo), await road.start("south", echo)
@@ -64,6 +66,7 @@ async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery:
     assert 0 < flood.served <= TRIES_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - began)
 
 
+@pytest.mark.slow
 async def test_connections_are_accepted_at_a_bounded_rate(nursery: trio.Nursery) -> None:
     north = await Road("noise", nursery).start("north", echo)
     port = parse_address(north.peer.addresses[0])[2]

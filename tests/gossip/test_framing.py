@@ -21,6 +21,7 @@ def framed(value: object) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
+@pytest.mark.slow
 @given(st.lists(frames, max_size=8), st.data())
 def test_any_split_of_the_stream_gives_the_same_frames(sent: list[Frame], data: st.DataObject) -> None:
     stream = b"".join(map(encode_frame, sent))

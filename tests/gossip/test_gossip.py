@@ -41,6 +41,7 @@ async def in_line(road: Road, *names: str) -> list[Site]:
     return sites
 
 
+@pytest.mark.slow
 async def test_everyone_hears_over_others(gossiping: Road, nursery: trio.Nursery) -> None:
     sites = await in_line(gossiping, "north", "south", "board", "institute")
     ears = [Ear(site, nursery) for site in sites]
@@ -92,6 +93,7 @@ def test_who_does_not_listen_loses_the_newest() -> None:
         channel.receive_nowait()
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 5), max_size=200), st.integers(1, 20))
 def test_no_author_exceeds_its_allowance(pauses: list[float], nodes: int) -> None:
     now = [0.0]

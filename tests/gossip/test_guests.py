@@ -74,6 +74,7 @@ only_direct = pytest.mark.parametrize("invitation", ["direct"], indirect=True)
 only_relayed = pytest.mark.parametrize("invitation", ["relayed"], indirect=True)
 
 
+@pytest.mark.mostly_slow(2)
 async def test_a_guest_is_answered_until_the_invitation_ends(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +110,7 @@ async def test_a_guest_gets_no_connection_of_a_member(invitation: Invitation) ->
             await swarm.dial(door.peer.addresses[0], peer_id_of(door.key))
 
 
+@pytest.mark.slow
 @only_direct
 async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_length(
     invitation: Invitation,
@@ -132,6 +134,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
         guest.close()
 
 
+@pytest.mark.slow
 @only_relayed
 async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connected(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch

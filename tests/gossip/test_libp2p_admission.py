@@ -73,6 +73,7 @@ def test_a_field_that_nobody_knows_lengthens_no_message() -> None:
     assert not admission([0.0]).well_formed(longer)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 200), st.floats(0, 1)), max_size=30))
 def test_at_its_pace_an_author_is_heard_whatever_others_forward(between: list[tuple[int, float]]) -> None:
     clock = [0.0]

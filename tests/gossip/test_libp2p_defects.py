@@ -183,6 +183,7 @@ async def test_plaintext_is_never_negotiable(nursery: trio.Nursery, hosts: Shutt
             assert not await agrees_on(channel, address)
 
 
+@pytest.mark.slow
 async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutter) -> None:
     victim = peer_id_of(key_of("south"))
     default = new_default_host(key_pair=create_new_key_pair(seed_of("west")), transports=[TrackedTcp()])
@@ -250,6 +251,7 @@ async def test_of_several_addresses_one_is_dialled(hosts: Shutter) -> None:
     pytest.fail(mended("the one address per transport"))
 
 
+@pytest.mark.slow
 async def test_an_inbound_place_is_never_given_back(hosts: Shutter) -> None:
     """In libp2p 250 places by default; here one, so that the second connection is refused."""
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(2, 1, 1, 2))
@@ -298,6 +300,7 @@ async def test_two_hosts_listen_on_one_port(hosts: Shutter) -> None:
     assert b.get_transport_addrs() == a.get_transport_addrs(), mended("the shared port")
 
 
+@pytest.mark.slow
 async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0)), upstream("b")
     await hosts.start(a)
@@ -319,6 +322,7 @@ async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) ->
         assert ours.get_connections() == []
 
 
+@pytest.mark.slow
 async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a)
@@ -329,6 +333,7 @@ async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) ->
     assert trio.current_time() - began >= 0.19, mended("the pauses in closing")
 
 
+@pytest.mark.slow
 async def test_too_many_connections_of_one_peer_stay_for_twenty_seconds(hosts: Shutter) -> None:
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(max_connections_per_peer=1))
     await hosts.start(a)
@@ -349,6 +354,7 @@ async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> IN
     return stream
 
 
+@pytest.mark.slow
 async def test_a_protocol_name_that_is_not_utf8_ends_the_whole_host(noise: Road, hosts: Shutter) -> None:
     (attacker, dialling), (victim, _) = upstream("visitor"), upstream("b")
     await hosts.start(attacker)
@@ -505,6 +511,7 @@ async def test_the_end_of_a_stream_is_read_a_hundred_times() -> None:
     await listener.aclose()
 
 
+@pytest.mark.slow
 async def test_the_end_of_one_circuit_ends_another_to_the_same_peer(hosts: Shutter) -> None:
     relay, target, *sources = (upstream(name)[0] for name in ("hub", "north", "south", "west"))
     for host in (relay, target, *sources):

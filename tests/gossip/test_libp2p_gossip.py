@@ -56,6 +56,7 @@ async def offers(site: Site, other: Site, *protocols: str) -> str | None:
     return chosen
 
 
+@pytest.mark.slow
 async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     south = await noise.start("south", echo, topic=TOPIC)
@@ -143,8 +144,8 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", LIES)
-@pytest.mark.mostly_slow(3)
 async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery, lie: str) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     south = await noise.start("south", echo, topic=TOPIC)
@@ -232,6 +233,7 @@ async def read_so_far(liar: Site, victim: Site, stream: INetStream) -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
+@pytest.mark.slow
 async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None
 ) -> None:
@@ -252,6 +254,7 @@ async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     assert b"x" not in [m.payload for m in ear.heard]
 
 
+@pytest.mark.slow
 async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
@@ -272,6 +275,7 @@ async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word
     await ear.hears(b"after")
 
 
+@pytest.mark.slow
 async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:

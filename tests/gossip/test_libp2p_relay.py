@@ -119,6 +119,7 @@ async def asks(
     return None
 
 
+@pytest.mark.slow
 async def test_members_meet_through_the_one_that_can_be_reached(
     noise: Road, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
@@ -133,6 +134,7 @@ async def test_members_meet_through_the_one_that_can_be_reached(
     assert (hub.transport.relayed(), hub.transport.dialled()) == ({}, frozenset())
 
 
+@pytest.mark.slow
 async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +156,7 @@ async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     assert not any(word in seen for word in (b"a secret", b"/comity/", b"/meshsub"))
 
 
+@pytest.mark.slow
 async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +212,7 @@ async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
     await through(hub.name, north, south)
 
 
+@pytest.mark.slow
 async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,6 +260,7 @@ async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.Monke
             await process.wait()
 
 
+@pytest.mark.slow
 async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,6 +328,7 @@ async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) ->
     assert await north.ask(south, b"first") == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bound", ["CIRCUITS_PER_PEER_MAX", "CIRCUITS_MAX"])
 async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyPatch, bound: str) -> None:
     monkeypatch.setattr(libp2p_relay, bound, 1)
@@ -337,6 +343,7 @@ async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyP
     assert (await asks(west, hub, south) is None) is (bound == "CIRCUITS_MAX")
 
 
+@pytest.mark.slow
 async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
     north, south, west, hub = [await noise.start(name, echo) for name in ("north", "south", "west", "hub")]
     introduce([north, south, west], hub)

@@ -150,6 +150,7 @@ async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, securit
         assert conn.get_negotiated_muxer_protocol() == "/yamux/1.0.0"
 
 
+@pytest.mark.slow
 async def test_a_node_that_prefers_tls_meets_one_that_knows_noise_only(nursery: trio.Nursery) -> None:
     for first, second in (("noise", "tls"), ("tls", "noise")):
         a, b = in_key_order("north", "south")
@@ -447,6 +448,7 @@ async def through_a_relay(noise: Road, nursery: trio.Nursery) -> tuple[Site, Sit
     return north, south, relay
 
 
+@pytest.mark.slow
 async def test_a_silent_connection_is_replaced(
     noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -133,6 +133,7 @@ async def test_a_subscriber_that_falls_behind_is_told_so_and_holds_nobody_up() -
     assert list(drain(presence.subscribe())) == [PeerEvent("a", up=True)]
 
 
+@pytest.mark.slow
 def test_importing_the_roads_imports_no_libp2p() -> None:
     program = (
         "import sys, comity.gossip, comity.gossip.transport, comity.gossip.framing, comity.gossip.streams; "

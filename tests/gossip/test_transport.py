@@ -56,6 +56,7 @@ async def test_a_mebibyte_goes_both_ways(road: Road) -> None:
     assert await north.ask(south, payload) == payload
 
 
+@pytest.mark.slow
 async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
     """Large and small, answered in another order than asked, in both directions."""
     gates: dict[bytes, trio.Event] = {bytes([n]): trio.Event() for n in range(24)}
@@ -92,6 +93,7 @@ async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
     assert all(answer == payload[::-1] for (_, payload), answer in answers.items())
 
 
+@pytest.mark.slow
 async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate)
@@ -123,6 +125,7 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     assert north.transport.connected() == frozenset()
 
 
+@pytest.mark.mostly_slow(3)
 async def test_a_stranger_is_refused(road: Road) -> None:
     """The stranger dials first, and the others have long met when it is looked at again."""
     stranger_name, north_name, south_name = in_key_order("north", "south", "stranger")
@@ -164,6 +167,7 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
     assert list(drain(events)) == [PeerEvent(south.name, up=False), PeerEvent(south.name, up=True)]
 
 
+@pytest.mark.mostly_slow(3)
 async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate)
@@ -233,6 +237,7 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
     assert await north.ask(south, b"later") == b"later"
 
 
+@pytest.mark.slow
 async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate, bounds=(Bounds(in_flight=2), Bounds()))
@@ -285,6 +290,7 @@ async def test_a_handler_that_fails_fails_one_request_only(
     assert await north.ask(south, b"good") == b"good"
 
 
+@pytest.mark.slow
 async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await north.stop()

@@ -35,6 +35,7 @@ async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: Road) -> No
     await fault_of(north, south.name, Fault.UNREACHABLE)
 
 
+@pytest.mark.slow
 async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     (address,) = south.peer.addresses
@@ -43,6 +44,7 @@ async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) ->
     assert found.detail == address
 
 
+@pytest.mark.slow
 async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     north.transport.set_peers([south.peer])

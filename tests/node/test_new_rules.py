@@ -65,6 +65,7 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
         assert "is still starting" in (await run(home, *words, status=3)).errors
 
 
+@pytest.mark.slow
 async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones(place: Path) -> None:
     async with solo(place) as house:
         file = drafted(house.home, place / "next.toml")

@@ -238,6 +238,7 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     assert len(refreshed) == 2
 
 
+@pytest.mark.slow
 async def test_members_that_all_moved_meet_with_the_file_of_one_home(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -307,6 +308,7 @@ async def provoke(house: RunningHouse) -> None:
     await trio.to_thread.run_sync(submit, abandon_on_cancel=True)
 
 
+@pytest.mark.slow
 async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
     one = found(place / "one", SOLO)[NORTH]
     await begin(one)
@@ -329,6 +331,7 @@ def store_counting(opened: list[Store]) -> Callable[[Path], Store]:
     return make
 
 
+@pytest.mark.slow
 async def test_the_store_is_given_back_however_a_node_ends(place: Path) -> None:
     home = found(place, SOLO)[NORTH]
 
@@ -343,6 +346,7 @@ async def test_the_store_is_given_back_however_a_node_ends(place: Path) -> None:
     assert len(opened) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("made_anew", [False, True])
 async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     place: Path, *, made_anew: bool

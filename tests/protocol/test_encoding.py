@@ -58,6 +58,7 @@ def plain(value: Any) -> Any:
 # The value model
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("case", VECTORS["accepted"], ids=lambda case: case["name"])
 def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
     data, value = bytes.fromhex(case["hex"]), plain(case["value"])
@@ -66,12 +67,14 @@ def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
     assert encode(value) == data == reference_encode(value)
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("case", VECTORS["rejected"], ids=lambda case: case["name"])
 def test_any_other_spelling_is_rejected(case: dict[str, Any]) -> None:
     with pytest.raises(DecodeError):
         decode_value(bytes.fromhex(case["hex"]), MIB)
 
 
+@pytest.mark.slow
 @given(values)
 def test_what_is_written_is_read_back(value: Any) -> None:
     data = encode(value)
@@ -79,11 +82,13 @@ def test_what_is_written_is_read_back(value: Any) -> None:
     assert pack(decode_value(data, MIB)) == data
 
 
+@pytest.mark.slow
 @given(values)
 def test_another_writer_writes_the_same_bytes(value: Any) -> None:
     assert encode(value) == reference_encode(value)
 
 
+@pytest.mark.slow
 @given(values, st.data())
 def test_a_longer_spelling_of_one_part_is_rejected(value: Any, data: st.DataObject) -> None:
     places = misspellings(value)
@@ -94,6 +99,7 @@ def test_a_longer_spelling_of_one_part_is_rejected(value: Any, data: st.DataObje
         decode_value(wrong, MIB)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=4), st.integers(0, 9), min_size=2, max_size=6), st.randoms())
 def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> None:
     keys = list(value)
@@ -108,12 +114,14 @@ def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> 
             decode_value(data, MIB)
 
 
+@pytest.mark.slow
 @given(values, st.binary(min_size=1, max_size=8))
 def test_no_byte_may_follow(value: Any, more: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_value(encode(value) + more, MIB)
 
 
+@pytest.mark.slow
 @given(values)
 def test_no_byte_may_be_missing(value: Any) -> None:
     with pytest.raises(DecodeError):
@@ -306,6 +314,7 @@ NOT_VALUES = {
 }
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("field", ["unknown", "inner", "count", "table"])
 @pytest.mark.parametrize("name", NOT_VALUES)
 def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str) -> None:
@@ -316,6 +325,7 @@ def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str)
         decode(data, Outer, MIB)
 
 
+@pytest.mark.slow
 def test_many_unknown_fields_under_a_long_critical_list_are_cheap() -> None:
     fields: dict[str, Any] = {f"f{i:05}": 1 for i in range(60_000)}
     fields["critical"] = [f"g{i:05}" for i in range(ITEMS_MAX)]

@@ -128,8 +128,8 @@ def test_every_body_is_salted_and_can_name_critical_fields() -> None:
         assert not names["critical"].required, kind
 
 
+@pytest.mark.mostly_slow(109)
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
-@pytest.mark.mostly_slow(3)
 def test_what_holds_of_every_value_of_a_form(form: type[Form], *, thorough: bool) -> None:
     """To draw a value costs more than to check a law: each value is held against all of them."""
 

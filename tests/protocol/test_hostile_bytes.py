@@ -82,6 +82,7 @@ def test_noise(parse: Callable[[bytes], object], data: bytes) -> None:
     survives(parse, data)
 
 
+@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(PARSERS), values)
 def test_any_value(parse: Callable[[bytes], object], value: Any) -> None:
@@ -114,6 +115,7 @@ def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
     return bytes(data)
 
 
+@pytest.mark.slow
 @EXAMPLES
 @given(mutated([r.encoded() for r in RECORDS.values()]))
 def test_a_mutated_record(data: bytes) -> None:
@@ -124,6 +126,7 @@ def test_a_mutated_record(data: bytes) -> None:
         assert record.encoded() == data
 
 
+@pytest.mark.slow
 @given(mutated([BUNDLE.encoded()]))
 def test_a_mutated_bundle(data: bytes) -> None:
     found = survives(decode_bundle, data)
@@ -194,6 +197,7 @@ strange = st.one_of(
 )
 
 
+@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
 def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
@@ -215,6 +219,7 @@ def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) ->
     assert len(encode(form)) <= len(body)
 
 
+@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
 def test_a_header_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
@@ -272,6 +277,7 @@ BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
 }
 
 
+@pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_bomb_is_refused_soon(name: str) -> None:
     parse, make = BOMBS[name]
@@ -281,6 +287,7 @@ def test_a_bomb_is_refused_soon(name: str) -> None:
     assert time.process_time() - before < CPU_S_MAX
 
 
+@pytest.mark.slow
 def test_a_body_of_many_strange_fields_is_read_soon() -> None:
     names = [f"strange{i:06}" for i in range(40_000)]
     body = encode(

@@ -34,6 +34,7 @@ def array(size: int) -> bytes:
     return b"\xdd" + size.to_bytes(4, "big")
 
 
+@pytest.mark.slow
 @given(values)
 def test_the_walk_ends_with_the_value(value: Any) -> None:
     """Appended bytes are not looked at, and a value that lacks its last byte is left to the codec."""
@@ -54,6 +55,7 @@ def _arrays(value: Any) -> list[list[Any]]:
     return []
 
 
+@pytest.mark.slow
 @given(values)
 def test_both_writers_spell_alike(value: Any) -> None:
     """A form that is read straight into its type is compared with what msgspec writes: it has to be what we write."""
@@ -65,6 +67,7 @@ def test_both_writers_spell_integers_alike(number: int) -> None:
     assert msgspec.msgpack.encode(number) == msgpack.packb(number)
 
 
+@pytest.mark.slow
 def test_every_value_is_counted() -> None:
     rows = [[0] * 9_999 for _ in range(26)]
     full: list[Any] = [*rows, [0] * (VALUES_MAX - count([*rows, []]))]

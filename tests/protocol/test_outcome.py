@@ -36,6 +36,8 @@ from comity.protocol.bodies.outcome import (
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.encoding import decode, encode
 
+pytestmark = pytest.mark.slow_file
+
 ITEMS, COLUMNS = 4, 3
 FULL = full_extent(ITEMS, COLUMNS)
 NO_TABLE = full_extent(ITEMS, 0)
@@ -98,6 +100,7 @@ def test_extents_are_ordered_by_inclusion(
     assert extent_within(common, outer)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "ranges", [((1, 0),), ((0, 1), (2, 3)), ((0, 2), (1, 3)), ((4, 5), (0, 1)), ((0, 0), (0, 0))], ids=repr
 )
@@ -148,6 +151,7 @@ def test_normal_is_idempotent(outcome: Outcome) -> None:
     assert normal(normal(outcome, FULL), FULL) == normal(outcome, FULL)
 
 
+@pytest.mark.quick
 def test_the_modes_are_ordered() -> None:
     assert [mode.value for mode in sorted(Mode, key=lambda m: m.rank)] == [
         "refuse",
@@ -164,17 +168,20 @@ def test_the_modes_are_ordered() -> None:
 # Mode and extent agree
 
 
+@pytest.mark.quick
 def test_less_than_everything_is_restrict() -> None:
     part = Extent(items=FULL.items, columns=((0, 1),))
     assert normal(Outcome(mode=Mode.EXECUTE, extent=part), FULL).mode is Mode.RESTRICT
     assert normal(execute(FULL), FULL) == execute(FULL)
 
 
+@pytest.mark.quick
 def test_an_obligation_is_restrict() -> None:
     obliged = Outcome(mode=Mode.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
     assert normal(obliged, FULL).mode is Mode.RESTRICT
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mode", Mode)
 @pytest.mark.parametrize(
     "extent",
@@ -187,12 +194,14 @@ def test_an_empty_extent_is_refuse_and_says_so(mode: Mode, extent: Extent) -> No
     assert [cause.code for cause in found.causes] == ["extent_empty"]
 
 
+@pytest.mark.quick
 def test_a_class_without_columns_is_not_empty_for_want_of_them() -> None:
     assert not extent_is_empty(NO_TABLE, NO_TABLE)
     assert normal(execute(NO_TABLE), NO_TABLE).mode is Mode.EXECUTE
     assert extent_is_empty(Extent(), NO_TABLE)
 
 
+@pytest.mark.quick
 def test_disjoint_restrictions_leave_nothing() -> None:
     """The zip code or the birth date, never both: one bundle forbids the one, one the other."""
     left = Outcome(mode=Mode.RESTRICT, extent=Extent(FULL.items, ((0, 0),)))
@@ -244,6 +253,7 @@ OWN = Outcome(
 )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("changes", "supported"),
     [
@@ -262,6 +272,7 @@ def test_a_vote_supports_no_more_than_it_says(changes: dict[str, Any], *, suppor
     assert supports(OWN, msgspec.structs.replace(OWN, **changes)) is supported
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mode", [Mode.REFUSE, Mode.DEFER])
 def test_nothing_below_restrict_supports_or_is_claimed(mode: Mode) -> None:
     low = Outcome(mode=mode, extent=FULL)
@@ -275,6 +286,7 @@ def test_an_outcome_survives_the_wire(outcome: Outcome) -> None:
     assert decode(encode(outcome), Outcome, 10_000) == outcome
 
 
+@pytest.mark.quick
 def test_terms_are_told_apart_by_parameters_and_types() -> None:
     text, number = (
         Obligation(code="a", parameters={"rows": "5"}),

@@ -27,6 +27,7 @@ def read_closely(data: bytes) -> SignedRecord | str:
         return read(data)
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("kind", RECORDS)
 def test_a_record_is_read_plainly(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_: object) -> None:

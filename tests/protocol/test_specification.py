@@ -169,6 +169,7 @@ def of_records() -> list[type[Form]]:
     return [form for form in forms() if form not in elsewhere | ELSEWHERE]
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("form", of_records(), ids=lambda form: form.__name__)
 def test_a_form_is_specified_as_it_is(form: type[Form]) -> None:
     found = [rows for _, name, rows in tables() if name == form.__name__]

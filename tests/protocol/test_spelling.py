@@ -90,6 +90,7 @@ def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
             whole(wrong)
 
 
+@pytest.mark.slow
 @given(PARTS.filter(lambda part: "*" not in part), PARTS.filter(lambda part: "*" not in part))
 def test_a_pattern_covers_the_asset_of_its_name(one: str, other: str) -> None:
     for name in (one, f"{one}/{other}"):
@@ -108,6 +109,7 @@ def test_assets_come_back_and_differ_as_their_names_do(one: str, other: str) -> 
     assert (asset_spelled(one) == asset_spelled(other)) == (one == other)
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=30))
 def test_columns_come_back(name: str) -> None:
     spelled = column_spelled(name)

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -92,6 +93,7 @@ def test_each_query_reads_the_records_that_it_needs(arrived: list[AnyRecord]) ->
     assert [query(unread(arrived)) for query in QUERIES] == everything(State(arrived))
 
 
+@pytest.mark.slow
 @given(arrivals, st.randoms())
 def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], dice: Any) -> None:
     shuffled = arrived + arrived[:5]
@@ -99,6 +101,7 @@ def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], di
     assert everything(State(arrived)) == everything(State(shuffled))
 
 
+@pytest.mark.slow
 @given(arrivals, arrivals)
 def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], right: list[AnyRecord]) -> None:
     one, other = State(left), State(right)

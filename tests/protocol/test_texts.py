@@ -43,6 +43,7 @@ def test_texts_of_the_vectors(kind: object, verdict: str) -> None:
             assert is_a(kind, case["text"]) == (verdict == "accepted"), case["name"]
 
 
+@pytest.mark.slow
 def test_exactly_what_moves_cursors_and_turns_lines_is_unshown() -> None:
     """By the properties that Unicode gives: control characters, separators, and Bidi_Control (UAX 9)."""
     turning = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}

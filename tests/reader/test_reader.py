@@ -168,6 +168,7 @@ def test_both_spell_a_bundle_alike(name: str) -> None:
     assert closed(opened(name)) == GOOD[name]
 
 
+@pytest.mark.slow
 @EITHER
 def test_a_flipped_bit_anywhere_is_refused(name: str) -> None:
     bits = range(8 * len(GOOD[name]))
@@ -191,8 +192,8 @@ def test_a_replaced_stretch_of_bytes_is_refused(at: int, count: int, put: bytes)
     assert damaged == data or refused_by_both(damaged)
 
 
+@pytest.mark.slow
 @EITHER
-@pytest.mark.mostly_slow(2)
 def test_a_record_less_is_refused(name: str) -> None:
     bundle = opened(name)
     for at, record in enumerate(bundle["records"]):
@@ -216,6 +217,7 @@ def test_records_out_of_order_or_twice_are_malformed(name: str) -> None:
         assert both_say(with_records(bundle, order), ROOTS, "order") == "malformed"
 
 
+@pytest.mark.slow
 def test_a_record_that_no_target_needs_is_foreign() -> None:
     bundle, other = opened("permitted"), opened("refused")
     added = 0
@@ -228,6 +230,7 @@ def test_a_record_that_no_target_needs_is_foreign() -> None:
     assert added > 3
 
 
+@pytest.mark.slow
 def test_targets_are_what_the_closure_begins_with() -> None:
     bundle = opened("permitted")
     ids = [record_id(record) for record in bundle["records"]]
@@ -258,8 +261,8 @@ def test_a_fork_of_the_pinned_epoch_is_refused() -> None:
     assert both_say(fork, pinned, "a fork") == "pin_missed"
 
 
+@pytest.mark.mostly_slow(24)
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.name)
-@pytest.mark.mostly_slow(3)
 def test_a_bundle_written_by_the_pages(case: Any) -> None:
     data, genesis, second = writer.write(case.changes, case.after)
     roots = other_roots(coalition=genesis, epoch_number=1, epoch=second)
@@ -309,6 +312,7 @@ def test_the_reader_and_the_product_salt_a_digest_as_the_vector_does() -> None:
 TEXTS = json.loads((HERE.parent / "vectors" / "texts.json").read_text(encoding="utf-8"))
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("case", TEXTS["accepted"] + TEXTS["rejected"], ids=lambda case: case["name"])
 def test_texts_of_the_vectors(case: dict[str, str]) -> None:
     assert forms.fits("short", case["text"]) == (case in TEXTS["accepted"])
@@ -338,6 +342,7 @@ def test_roots_have_the_fingerprint_of_the_page(tmp_path: Path) -> None:
             reader.read_roots(wrong.encode())
 
 
+@pytest.mark.slow
 def test_the_program_says_by_its_exit_whether_a_bundle_verifies(tmp_path: Path) -> None:
     coalition = ROOTS.coalition.hex()
     roots, bundle, damaged = tmp_path / "roots.toml", tmp_path / "good.bundle", tmp_path / "bad.bundle"
@@ -356,6 +361,7 @@ def test_the_program_says_by_its_exit_whether_a_bundle_verifies(tmp_path: Path) 
         assert ("level: signed" in ended.stdout) == (status == 0)
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
     "name", [path.name for path in HERE.glob("*.py") if not path.name.startswith("test_")]
 )

@@ -30,6 +30,7 @@ def differs_only_in_page(files: dict[str, bytes], other: dict[str, bytes]) -> bo
     return len(pages) == 2 and statements[0] == statements[1]
 
 
+@pytest.mark.mostly_slow(19)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case['report']}: {case['about']}")
 def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
     files, after = unzipped(case["report"]), unzipped(case["after"]) if "after" in case else None
@@ -44,6 +45,7 @@ def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
         assert not result.get("reason", "").startswith("malformed")
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
     "column", ["outcome", "at", "asset", "member", "purpose", "decision", "answer", "versions", "votes"]
 )

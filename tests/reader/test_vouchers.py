@@ -109,6 +109,7 @@ class Story:
         return again(self.permit.id, intent=intent.id, ask=ask.id, votes=tuple(votes))
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(("later", "ballots"), [(False, False), (True, False), (True, True)])
 def test_both_name_the_quorum_behind_a_crossing(later, ballots):
     story = Story(later=later, ballots=ballots)
@@ -164,11 +165,13 @@ def test_a_permit_that_is_signed_again_for_a_good_voucher_verifies(story):
     assert both_say(story.upper, story.lied(**story.signed(not_after=START + 999))) == (set(), set())
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("reason", "lie"), LIES.values(), ids=LIES)
 def test_both_catch_a_quorum_that_lies(story, reason, lie):
     assert both_say(story.upper, story.lied(**lie(story))) == (reason, "judgement_differs")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", [4, 5])
 def test_the_permits_of_the_conformance_vectors_have_the_right_flags(edition):
     data = (

@@ -23,6 +23,8 @@ from scripted import copy
 from sealed_study import RELEASED, SEALED, keys_for, sealed_study, table
 from studies import EAST, INSTITUTE, NORTH, REFUSED, SOUTH, eventually, founding_in, on, studies
 
+pytestmark = pytest.mark.slow_file
+
 STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
 
 
@@ -52,6 +54,7 @@ def refusal(asked, **changes) -> str:
     return "" if isinstance(said, KeysFrame) else f"{said.code}: {said.detail}"
 
 
+@pytest.mark.quick
 def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, asked):
     study = sealed_study(here)
     north, institute = study.north, study.institute
@@ -158,6 +161,7 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
 
 
+@pytest.mark.quick
 def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monkeypatch):
     rule = on("pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
     study = sealed_study(here, SEALED, rule)

@@ -39,7 +39,10 @@ from scripted import copy, files, make
 from sealed_study import CLEAR, EACH_VERSION, RELEASED, SEALED, sealed_study, table
 from studies import IN_STUDY, eventually, founding_in, on, studies
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 WAITS = CLEAR + EACH_VERSION
 

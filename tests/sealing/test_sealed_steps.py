@@ -22,7 +22,10 @@ from scripted import copy, files, make
 from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, in_clear, sealed_study, table
 from studies import INSTITUTE, NORTH, eventually, on, studies
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 AUTOMATION = "automation/dagster"
 SMALL = "".join(
@@ -88,6 +91,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
 TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=value.to_csv()), name="Told")
 
 
+@pytest.mark.quick
 def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here):
     study, seen = sealed_study(here), []
 
@@ -186,6 +190,7 @@ def test_a_command_and_an_agent_have_plaintext_only_in_memory(here, tmp_path, mo
     assert files(tmp_path) == {}
 
 
+@pytest.mark.quick
 def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
     study = sealed_study(here, SEALED + EACH_VERSION)
     north, store = study.north, study.of(study.north)["store"]

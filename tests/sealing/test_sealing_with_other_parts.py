@@ -29,6 +29,8 @@ from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, Study, in_clear, keys_for, sealed_study, table
 from studies import IN_STUDY, INSTITUTE, NORTH, backup, eventually, founding_in, on, policy, restore, studies
 
+pytestmark = pytest.mark.slow_file
+
 WITHDRAWALS = on(
     "cohort",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
@@ -188,6 +190,7 @@ def test_a_study_of_an_older_edition_gets_no_ciphertext(here):
         study.release()
 
 
+@pytest.mark.quick
 def test_a_file_that_a_restored_node_does_not_know_is_named(here):
     north, own = here.member(NORTH), here.place / "own"
     here.found("home", [north], SEALED)

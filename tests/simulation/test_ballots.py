@@ -23,6 +23,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.next_epoch import EpochChooser
 from comity.protocol.exchange.frames import PageFrame
 
+pytestmark = pytest.mark.slow_file
+
 SEEDS, THOROUGH_SEEDS = (*range(15), 22), 1_000
 """An ordinary run includes each seed that is listed with a planted fault."""
 FURTHER = pytest.mark.thorough("test_ballots.py has other cases of this test")
@@ -81,7 +83,6 @@ def weather(seed: int) -> Ballots:
     return town
 
 
-@pytest.mark.slow
 def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: each fault has to happen, too."""
     counts: Counter[str] = Counter()
@@ -93,8 +94,9 @@ def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: b
     assert all(counts[what] >= 2 for what in changes + faults), counts
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
-@pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
     choice = Random(seed)
@@ -117,7 +119,6 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
-@pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
     choice = Random(seed)
@@ -211,7 +212,6 @@ def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         (planted_slow_disk, 0),
     ],
 )
-@pytest.mark.slow
 def test_planted_faults_are_found(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,8 +53,8 @@ def build(seed: int, members: tuple[str, ...] = FOUR) -> tuple[Simulation, list[
     return simulation, intents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-@pytest.mark.mostly_slow(4)
 def test_safety_and_liveness(seed: int) -> None:
     members = FOUR if seed % 3 else SEVEN
     simulation, intents = build(seed, members)
@@ -74,6 +74,7 @@ def test_safety_and_liveness(seed: int) -> None:
             assert standing != "permitted", (seed, requester, "the wrong was admitted")
 
 
+@pytest.mark.slow
 def test_same_seed_same_run() -> None:
     traces = set()
     for _ in range(2):
@@ -86,6 +87,7 @@ def test_same_seed_same_run() -> None:
     assert other.trace not in traces
 
 
+@pytest.mark.slow
 def test_deferral_goes_on_after_the_approval() -> None:
     for seed in range(4):
         world = World()

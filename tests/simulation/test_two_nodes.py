@@ -63,6 +63,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
     return {PermittedByQuorum, RefusedByQuorum} <= decisions
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("members", "liars", "doubled", "breaks"),
     [
@@ -74,7 +75,6 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
         (SEVEN, 1, 2, True),
     ],
 )
-@pytest.mark.mostly_slow(3)
 def test_a_member_with_two_nodes_counts_like_a_liar_against_one_decision_per_round(
     members: tuple[str, ...], liars: int, doubled: int, *, breaks: bool, thorough: bool
 ) -> None:

@@ -72,6 +72,7 @@ def released() -> dict[str, Any]:
     return records
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("page", PAGES)
 def test_every_page_has_an_example_before_its_rules(page: str) -> None:
     text = (SPEC / f"{page}.md").read_text(encoding="utf-8")

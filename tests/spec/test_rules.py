@@ -53,6 +53,7 @@ def test_rows_stand_in_the_order_of_the_pages() -> None:
     assert order == sorted(order)
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: f"{rule['page']}: {rule['says'][:40]}")
 def test_the_tests_of_a_row_exist(rule: dict[str, Any]) -> None:
     assert set(rule) == {"page", "section", "says", "shown_by"}
@@ -106,6 +107,7 @@ code MUST not count
     ]
 
 
+@pytest.mark.slow
 def test_no_word_of_the_pages_is_lost() -> None:
     """As many MUST as the pages have, but for those that say what the word means."""
     written = Counter({path.stem: path.read_text("utf-8").count("MUST") for path in pages()})

@@ -98,6 +98,7 @@ def test_an_engine_that_cannot_judge_the_vectors_has_no_id(monkeypatch: pytest.M
         results_digest(vectors())
 
 
+@pytest.mark.slow
 def test_sets_of_ids_are_read_in_any_order() -> None:
     """Inputs of an intent and of what is made: nobody depends on how a writer has sorted them."""
     world = World(FOUR)

@@ -54,6 +54,7 @@ def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 
     return out if status == 0 else said.json["error"]["message"]
 
 
+@pytest.mark.slow
 def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
     homes = found(place, (NORTH, SOUTH))
@@ -78,6 +79,7 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     assert "signed-successors.json" in refused.json["error"]["message"]
 
 
+@pytest.mark.slow
 def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None:
     """It may draft anew itself."""
     homes = found(place, (NORTH, SOUTH))
@@ -104,6 +106,7 @@ def in_the_name_of(place: Path, author: Home, signer: Home, name: str, *, author
     return out
 
 
+@pytest.mark.slow
 def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
     """Both name their signer as author, and are signed with its key, elsewhere. It signs the first, and no second."""
     homes = found(place, (NORTH, SOUTH))
@@ -118,6 +121,7 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
     assert "two successors" in admitted(place, north.path, "board.example", status=2)
 
 
+@pytest.mark.slow
 def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None:
     """What it drafted before it signs no more."""
     north = found(place, (NORTH, SOUTH))[NORTH]
@@ -129,6 +133,7 @@ def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None
     comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["sign", "admit", "publish"])
 def test_the_note_is_on_disk_before_a_signature_leaves(
     place: Path, monkeypatch: pytest.MonkeyPatch, command: str
@@ -175,6 +180,7 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
         assert not home.signed_successors.exists()
 
 
+@pytest.mark.slow
 def test_one_command_at_a_time_notes_what_it_signs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     north = found(place, (NORTH, SOUTH))[NORTH]
     file = read_coalition(admitted(place, north.path, INSTITUTE))

@@ -44,6 +44,7 @@ def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("author", "topics", "size", "taken"),
     [
@@ -67,6 +68,7 @@ async def test_only_members_words_on_the_one_topic_are_taken(
     assert admission.well_formed(message_of(author, topics, size)) is taken
 
 
+@pytest.mark.slow
 async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) -> None:
     """It is the author that is counted, whoever forwards its words."""
     admission = await admission_of_north(nursery)

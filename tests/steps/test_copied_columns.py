@@ -22,6 +22,7 @@ from scripted import _CODE, NO_NAMES, copy, files, make
 from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.xdist_group("copied_columns"),
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
 ]
@@ -144,6 +145,8 @@ def test_an_empty_table_has_the_copies_of_the_run_before(asset):
     assert set(stored(asset).contact) == {"desk"}
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
 def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
     deltalake = pytest.importorskip("deltalake")
@@ -177,6 +180,7 @@ def test_a_copy_in_an_index_without_a_name_is_refused(columns):
     assert not saved
 
 
+@pytest.mark.quick
 def test_a_second_permit_with_a_lower_threshold_is_wider():
     def permit(least):
         terms = [TermForm("min_count", {"column": "n", "at_least": least})]
@@ -185,6 +189,7 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
     assert [_is_wider(permit(least), permit(5)) for least in (5, 2)] == [False, True]
 
 
+@pytest.mark.quick
 def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
     make("own/raw", renamed(PEOPLE))
     copy("own/raw", "out/wildcard")
@@ -193,6 +198,7 @@ def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
     assert "may remain" not in north.says("why", "out/wildcard.email")
 
 
+@pytest.mark.quick
 def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, caplog):
     export("own/listed")
     assert "without a column email to mask" in north.says("why", "own/listed")
@@ -277,6 +283,7 @@ def test_why_has_the_last_intent_of_a_second(north):
         assert {step.intent, newest} <= told
 
 
+@pytest.mark.quick
 def test_only_the_same_work_can_follow_an_intent(north):
     form = north.form("out/mine", "patients")
     first = north.bridge.submit_step(form).intent
@@ -301,6 +308,7 @@ def test_a_rerun_continues_the_deferred_second_intent(north):
     assert (step.intent, step.versions[0].columns) == (errors[1].intent, ("days",))
 
 
+@pytest.mark.quick
 def test_a_command_is_compared_with_its_input_file(north):
     Path("copy.sh").write_text('sed 1s/email/contact/ "$COMITY_INPUT_A" > "$COMITY_OUTPUT_B"')
     Path("rows.txt").write_text(PEOPLE.to_csv(index=False))
@@ -341,6 +349,8 @@ def materialized(manager, *assets):
     return defs.resolve_implicit_global_asset_job_def().execute_in_process()
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_own", [True, False])
 def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
     schema = dg.TableSchema.from_name_type_dict({"contact": "string", "days": "int"})
@@ -397,6 +407,7 @@ def test_pseudonyms_by_class_are_not_hashed_again(is_own):
     assert read("own/hashed").equals(read("own/hashed_again"))
 
 
+@pytest.mark.quick
 def test_a_class_is_masked_in_a_lake(north):
     deltalake = pytest.importorskip("deltalake")
 
@@ -409,6 +420,7 @@ def test_a_class_is_masked_in_a_lake(north):
     north.says("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("north")
 def test_a_class_is_masked_in_a_query():
     with duckdb.connect("engine.duckdb") as engine:
@@ -441,6 +453,7 @@ def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
         verified(north, "own/b", "--coalition", "study")
 
 
+@pytest.mark.quick
 def test_small_groups_over_two_columns_are_named(north):
     export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
     assert len(stored("own/pairs")) == 36
@@ -448,6 +461,7 @@ def test_small_groups_over_two_columns_are_named(north):
     assert "days, sex  4     5 / f, 6 / m" in north.says("withheld", "own/pairs")
 
 
+@pytest.mark.quick
 def test_a_copy_in_a_file_that_the_function_has_stored_gets_its_class(north):
     @dg.asset(key=["own", "placed"], metadata={"comity/data": "placed.parquet"})
     def placed(patients: pd.DataFrame) -> None:
@@ -474,6 +488,7 @@ def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, mon
         command_line.comity("verify", "report", "--roots", "report/roots.toml")
 
 
+@pytest.mark.quick
 def test_audit_mode_names_unclassed_columns_by_their_values(north):
     @dg.asset(key=["own", "audit", "dagster"])
     def audited(patients: pd.DataFrame) -> pd.DataFrame:
@@ -520,6 +535,8 @@ def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_ea
     assert export("out/filled", lambda table: renamed(table).fillna("-")).versions[0].columns == ("days",)
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
     ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
 )

@@ -59,6 +59,7 @@ def north(members, tmp_path, monkeypatch):
     return members[0]
 
 
+@pytest.mark.slow
 def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(north, caplog):
     make("patients", code_root=".")
     assert not caplog.text
@@ -158,6 +159,7 @@ def test_a_command_does_not_start(north):
     assert not Path("ran").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("north")
 def test_a_run_of_dagster_warns_once():
     edit()

@@ -24,6 +24,8 @@ from comity.protocol.writing.identifiers import pattern_matches
 from scripted import _CODE, copy, make
 from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 
+pytestmark = pytest.mark.slow_file
+
 PEOPLE = pd.DataFrame(
     {
         "patient_id": [f"p{n}" for n in range(6)],
@@ -96,6 +98,8 @@ def exported(asset="export"):
     return pd.read_parquet(f"data/{getattr(asset, 'name', asset)}.parquet").to_dict("list")
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("columns", [None, list(PEOPLE)])
 def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
     write(MASK)
@@ -184,6 +188,7 @@ def test_a_filter_holds_for_an_agent_at_once(north, reader, pattern):
     assert len(reader.rows("from patients")) == len(PEOPLE)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("when", ['principal.kind == "agent"', 'resource.asset.name like "*/_extracts/*"'])
 def test_a_line_takes_no_column_from_a_rule_for_agents(when, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -374,6 +379,7 @@ def test_only_a_weaker_threshold_needs_a_yes(north):
         north.says("policy", "publish", status=status)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("line", "words"),
     [
@@ -396,6 +402,7 @@ def test_an_error_names_its_line(line, words, tmp_path, monkeypatch):
         read_policy(write(line))
 
 
+@pytest.mark.quick
 def test_the_lint_names_a_line_only_for_its_own_entry(running, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     file = write(MASK, text=POLICY.replace("internal", "outgoing"))
@@ -419,6 +426,7 @@ def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
             assert surely == possibly or (end and len(set(path)) < len(path)), (pattern, asset)
 
 
+@pytest.mark.quick
 def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(tmp_path, monkeypatch):
     with studies() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
@@ -439,6 +447,7 @@ def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(
         assert exported() == USUAL
 
 
+@pytest.mark.quick
 def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade(tmp_path, monkeypatch):
     with studies() as here, founding_in(Edition.FOURTH):
         north = here.member(NORTH)
@@ -460,6 +469,7 @@ def test_the_commands_have_the_words_of_the_manual(north):
     assert "invalidated" in north.says("why", "patients")
 
 
+@pytest.mark.quick
 def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     founding = Founding.of("study", ["export"], "research", [], None)

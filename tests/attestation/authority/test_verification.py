@@ -69,6 +69,7 @@ def by(pen: Pen, kind: str, **header: Any) -> SignedRecord:
 # Genuine
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", sorted(set(RECORDS) - {"epoch"}))
 def test_every_specimen_verifies(kind: str) -> None:
     directory = full_directory()
@@ -86,6 +87,7 @@ def test_every_specimen_verifies(kind: str) -> None:
 # Who signs what
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("kind", sorted(set(RECORDS) - {"epoch"}))
 @pytest.mark.parametrize("role", ROLES)
 def test_a_key_of_the_wrong_role_signs_nothing(kind: str, role: str) -> None:
@@ -353,6 +355,7 @@ def constructions(source: str) -> list[int]:
     return lines
 
 
+@pytest.mark.slow
 def test_only_verification_makes_verified_records() -> None:
     makers = {
         str(path.relative_to(ROOT))

@@ -58,6 +58,7 @@ def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
     assert computed == {edition}
 
 
+@pytest.mark.slow
 def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = engine_id()
     original = judgement_module._state

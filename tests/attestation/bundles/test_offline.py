@@ -70,6 +70,7 @@ def test_bundle_is_the_same_every_time() -> None:
     assert Pooled.told().bundle().encoded() == DATA
 
 
+@pytest.mark.slow
 @given(st.integers(0, len(DATA) * 8 - 1))
 def test_any_changed_bit_is_found(position: int) -> None:
     changed = bytearray(DATA)
@@ -90,6 +91,7 @@ def test_bytes_changed_everywhere() -> None:
             verify_bundle(bytes(changed), ROOTS, ENGINES)
 
 
+@pytest.mark.slow
 def test_any_missing_record_is_named() -> None:
     bundle = decode_bundle(DATA)
     for index in range(len(bundle.records)):

@@ -55,6 +55,7 @@ def test_a_file_written_by_hand_is_read() -> None:
     assert parse_roots(TEXT_OF_EXAMPLE.encode()) == EXAMPLE
 
 
+@pytest.mark.slow
 @given(ROOTS)
 def test_what_is_written_is_read(roots: Roots) -> None:
     assert parse_roots(format_roots(roots)) == roots
@@ -72,6 +73,7 @@ def test_the_fingerprint_is_the_digest_of_the_canonical_encoding() -> None:
     assert fingerprint(EXAMPLE).hex() in format_roots(EXAMPLE)
 
 
+@pytest.mark.slow
 @given(ROOTS, ROOTS)
 def test_roots_differ_where_their_fingerprints_differ(left: Roots, right: Roots) -> None:
     assert (left == right) == (fingerprint(left) == fingerprint(right))
@@ -122,6 +124,7 @@ def test_an_unknown_key_is_an_error() -> None:
         parse_roots(TEXT_OF_EXAMPLE + 'witness = "x"')
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "hostile",
     [
@@ -143,6 +146,7 @@ def test_hostile_text_is_a_config_error(hostile: str | bytes) -> None:
         parse_roots(hostile)
 
 
+@pytest.mark.slow
 @given(st.one_of(st.text(max_size=300), st.binary(max_size=300)))
 def test_any_text_is_roots_or_a_config_error(text: str | bytes) -> None:
     with pytest.raises(ConfigError):

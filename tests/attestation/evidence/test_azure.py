@@ -148,6 +148,7 @@ def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **devia
     return judged(with_hcl(evidence, hcl), snp.given(T, NONCE))
 
 
+@pytest.mark.slow
 def test_other_hashes_and_a_padded_nonce_pass():
     assert [made(sha="sha384").tier, made(sha="sha512").tier, made(nonce=NONCE + bytes(32)).tier] == [3] * 3
     unsound(made(nonce=NONCE * 2), "nonce")

@@ -134,6 +134,7 @@ def test_a_report_has_the_data_that_a_caller_expects():
 # TDX
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("deviation", "wanted"),
     [
@@ -180,6 +181,7 @@ def levels(*listed):
     return {"info": {"tcbLevels": listed}}
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("deviation", "wanted"),
     [

@@ -50,6 +50,7 @@ def tier(evidence, quoted=None, endorsements=None):
     return verdict.tier
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("name", EVIDENCE)
 def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
@@ -68,6 +69,7 @@ def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
             assert tier(evidence, endorsements=tuple(changed)) <= original
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("name", ["snp", "tdx", "nitro"])
 def test_a_flipped_bit_gives_tier_0(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
@@ -80,6 +82,7 @@ def test_a_flipped_bit_gives_tier_0(name, thorough):
         ), at
 
 
+@pytest.mark.slow
 def test_a_certificate_or_list_with_a_flipped_bit_is_unreadable_or_unsigned():
     dice, (chain, listed) = random.Random(1), snp(NONCE, T, rsa=True, revoked=True).endorsements
     issuer, root = read_file(chain)

@@ -186,6 +186,7 @@ def changed(dice, data):
     return data[:at] + dice.randbytes(dice.randrange(3)) + data[at + dice.randrange(3) :]
 
 
+@pytest.mark.slow
 def test_no_changed_quote_keeps_tier_2():
     dice = random.Random(37)
     for _ in range(1200):

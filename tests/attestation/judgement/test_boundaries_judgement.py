@@ -45,6 +45,7 @@ def test_what_fits_executes() -> None:
     assert judgement.outcome.causes == ()
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("of", "alter", "code"),
     [
@@ -345,6 +346,7 @@ def test_a_vote_ends_with_the_first_thing_that_it_may_rest_on() -> None:
     assert asked.judged(intent=replace(asked.intent, valid_until=START + 6)).expires == START + 6
 
 
+@pytest.mark.mostly_slow(18)
 @pytest.mark.parametrize("end", [1, 50, LEASE_S - 1])
 @pytest.mark.parametrize(
     "kind", ["credential", "launch_ticket", "observation", "reference_values", "transition", "owner_policy"]

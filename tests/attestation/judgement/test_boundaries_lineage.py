@@ -98,6 +98,7 @@ def test_an_actuation_exactly_as_it_was_permitted_is_lineage() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lacking", ["actuation", "permit", "intent", "start"])
 def test_a_record_that_is_not_named_is_asked_for(lacking: str) -> None:
     made = Made()
@@ -139,6 +140,7 @@ def test_lineage_whose_permit_lacks_a_vote() -> None:
     assert made.problem(without=made.permit.body.votes[:1]) == "vote_missing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["permit", "intent", "asset", "partition", "attempt"])
 def test_a_start_of_other_work_carries_nothing(field: str) -> None:
     made = Made()
@@ -226,6 +228,7 @@ def test_inputs_are_those_that_were_asked_for() -> None:
     assert made.problem(actuation=beyond) == "lineage_wrong"
 
 
+@pytest.mark.mostly_slow(7)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -377,6 +380,7 @@ def test_trust_that_stays_or_rises_needs_no_word(tier: int, *, steps: bool) -> N
     assert bool(both) == steps
 
 
+@pytest.mark.mostly_slow(7)
 @pytest.mark.parametrize(
     ("changes", "holds"),
     [

@@ -90,6 +90,7 @@ def decided_by(result: EvidenceResult) -> tuple[int, str]:
     return result.tier, line.check if result.tier < 3 else ""
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("quote", "machines", "wanted"),
     [
@@ -240,6 +241,7 @@ def permitted(world: World, asset: str = "plain/hard", quote: Any = None, **inte
     return world.decide(asked, (evidence.attestation,))
 
 
+@pytest.mark.slow
 def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input() -> None:
     other = msgspec.structs.replace(CONTENT, digest=sha256(b"made elsewhere"))
     asset = f"{INSTITUTE}/plain/hard"
@@ -259,6 +261,7 @@ def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input
         assert {cause.code for cause in causes} == (set() if counts else {"output_unsigned"})
 
 
+@pytest.mark.slow
 def test_a_drop_from_tier_three_waits_for_the_owner() -> None:
     world = world_of()
     institute = world[INSTITUTE]
@@ -315,6 +318,7 @@ def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
     assert asked.codes() == set()
 
 
+@pytest.mark.slow
 def test_expired_reference_values_do_not_crowd_out_those_in_force() -> None:
     world = world_of()
     old = (

@@ -178,6 +178,7 @@ unless {{ context.approvals.contains("{name}") }};
     assert explanation.complete
 
 
+@pytest.mark.slow
 def test_the_search_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [f"c{index}" for index in range(13)]
     rules = BASE + "".join(

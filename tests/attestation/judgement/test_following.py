@@ -255,6 +255,7 @@ def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> 
     assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]
 
 
+@pytest.mark.slow
 def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
     clinic = Clinic(entry("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)}))
     copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
@@ -267,6 +268,7 @@ def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
     assert "columns_undeclared" in {cause.code for cause in undeclared.outcome.causes}
 
 
+@pytest.mark.slow
 def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic) -> None:
     notes = tuple(ColumnNote(name, ("personal",)) for name in WIDE[::2])
     made = clinic.make("a", WIDE, column_notes=notes)

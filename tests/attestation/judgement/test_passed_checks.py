@@ -35,6 +35,7 @@ def story(**policy: Any) -> tuple[World, bytes, bytes]:
     return world, made[0], made[1]
 
 
+@pytest.mark.slow
 def test_a_policy_demands_a_check_of_every_version_that_is_read() -> None:
     world, north, south = story()
     institute = world[INSTITUTE]
@@ -46,6 +47,7 @@ def test_a_policy_demands_a_check_of_every_version_that_is_read() -> None:
     assert asked(world, (north, south), "4").mode == "execute"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("observers", [(), (BOARD,)])
 def test_only_who_could_fail_a_version_says_that_it_passed(observers: tuple[str, ...]) -> None:
     world, north, _ = story(observers=observers)

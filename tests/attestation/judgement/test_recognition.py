@@ -110,6 +110,7 @@ def test_data_count_as_the_quorum_states_them(story):
     assert [each.code for each in claim.state.restrictions] == ["min_group_rows"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "is_carried", "condition"),
     [
@@ -153,6 +154,7 @@ LIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
     story = told((NORTH, SOUTH, INSTITUTE))
@@ -165,6 +167,7 @@ def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
     )
 
 
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     "changes",
     [{"owners": (NORTH,)}, {"restrictions": ()}, {"tier": 1}, {"weight": 999_999}, {"column_classes": ()}],
@@ -185,6 +188,7 @@ def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story
     assert (answer.code, answer.detail) == ("not_vouched", "state_differs")
 
 
+@pytest.mark.slow
 def test_a_voucher_is_for_one_version_output_and_purpose(story):
     story.border.carry(story.wanted)
     other = replace(story.crossing, origin=origin_of(story.border.upper.genesis.id, [bytes(32)]))
@@ -193,6 +197,7 @@ def test_a_voucher_is_for_one_version_output_and_purpose(story):
     assert codes(story.decided(purpose="survival_study")) == MISSING
 
 
+@pytest.mark.slow
 def test_a_voucher_is_for_one_coalition_and_one_carrier():
     story = told((NORTH, EAST, INSTITUTE))
     (voucher,) = story.border.carry(story.wanted)
@@ -250,6 +255,7 @@ FORGERIES = {
 }
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("forged", FORGERIES.values(), ids=FORGERIES)
 def test_a_carrier_cannot_forge_a_quorum(story, forged):
     voucher = collected(story)
@@ -294,6 +300,7 @@ def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     assert collection.lack().parameters["members"] == f"{EAST} (answer_unreadable), {WEST} (silent)"
 
 
+@pytest.mark.slow
 def test_all_absent_members_of_a_large_region_are_named():
     absent = [f"university-hospital-{number}.example" for number in range(8)]
     region = World((NORTH, *absent), edition=Edition.FOURTH)
@@ -341,6 +348,7 @@ def test_a_class_without_a_translation_refuses():
     assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
 
 
+@pytest.mark.slow
 def test_a_result_needs_a_voucher_for_each_input(story):
     regional, upper = story.regional(), story.border.upper
     assert story.pooled(regional).permit.body.claims[0].state.vouched
@@ -351,6 +359,7 @@ def test_a_result_needs_a_voucher_for_each_input(story):
     assert codes(upper.decide(both)) == ("deferred", {"input_not_vouched"})
 
 
+@pytest.mark.slow
 def test_an_output_of_the_same_step_passes_its_crossings_on(story):
     story.border.carry(story.wanted)
     first = decode_body(story.border.intent(story.crossing)).classes[0]
@@ -444,6 +453,7 @@ def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
     assert b"released" not in voucher.encoded()
 
 
+@pytest.mark.slow
 def test_many_small_vouchers_become_one(story):
     wanted = [replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SMALL_MAX + 2)]
     assert [len(story.border.carry(each)) for each in wanted] == [1] * len(wanted)

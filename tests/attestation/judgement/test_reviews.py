@@ -64,6 +64,7 @@ class Story:
         return who
 
 
+@pytest.mark.mostly_slow(14)
 @pytest.mark.parametrize(
     ("said", "mode"),
     [

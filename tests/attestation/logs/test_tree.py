@@ -51,6 +51,7 @@ def test_only_the_path_of_the_rfc_proves_inclusion(places):
         assert not is_included(leaf, index, size, proof, flipped(root))
 
 
+@pytest.mark.slow
 def test_only_the_proof_of_the_rfc_shows_consistency(places):
     for leaves, index in places:
         old, size = index + 1, len(leaves)
@@ -81,6 +82,7 @@ def test_a_byte_cannot_move_from_one_hash_to_its_neighbour():
     assert not is_included(left[:-1], 0, 2, [left[-1:] + right], rfc_root(leaves))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 37])
 def test_the_tree_of_a_store_is_that_of_the_rfc_with_and_without_stored_roots(tmp_path, first):
     path, leaves, chance = tmp_path / "store", ids(600), Random(first)

@@ -155,6 +155,7 @@ def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_s
     assert decided.tracked.standing == "permitted"
 
 
+@pytest.mark.slow
 def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()
@@ -223,6 +224,7 @@ def test_who_is_back_and_does_not_vote_shortens_no_pause() -> None:
     assert held.asked[5] - held.asked[4] == VOTES_WAIT_S + PAUSES[4]
 
 
+@pytest.mark.slow
 def test_a_member_that_comes_and_goes_uses_up_no_asks() -> None:
     """A liar that connects again every minute and never votes costs an intent a few asks, and not all of them."""
     held = Waiting(SOUTH, BOARD)
@@ -263,6 +265,7 @@ def test_news_after_seven_days_opens_nothing() -> None:
     assert (held.tracked.standing, len(held.asked)) == ("expired", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks", [1, 3, 7])
 def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(asks: int) -> None:
     held = Waiting(SOUTH, BOARD)
@@ -294,6 +297,7 @@ def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs()
     assert (held.standing(), held.asked[7]) == ("permitted", held.now - START)
 
 
+@pytest.mark.slow
 def test_who_restarts_again_and_again_asks_fifty_times_in_all() -> None:
     held = Waiting(SOUTH, BOARD)
     held.file()

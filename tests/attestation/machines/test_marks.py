@@ -150,6 +150,7 @@ def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> 
     assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE, BOARD])
 def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
     world, made = consumer(WARY)

@@ -17,6 +17,8 @@ from comity.protocol.writing.identifiers import sha256
 from waiting_intents import Waiting
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR
 
+pytestmark = pytest.mark.slow_file
+
 
 def reference_values(here: Waiting) -> SignedRecord:
     body = ReferenceValues(salt=NO_SALT, distributions=(CONTEXT.distributions,), code=(CONTEXT.code,))
@@ -39,7 +41,6 @@ NEWS: dict[str, Callable[[Waiting], SignedRecord]] = {
 
 
 @pytest.mark.parametrize("news", NEWS)
-@pytest.mark.mostly_slow(3)
 def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def heard() -> tuple[list[bytes], list[frozenset[bytes]]]:
         here = Waiting(3)
@@ -98,6 +99,7 @@ def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) ->
     assert set(looked) == {intent.id for intent in here.intents}
 
 
+@pytest.mark.quick
 def test_more_news_than_are_remembered_concern_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "KEYS_MAX", 4)
     here = Waiting(3)

@@ -234,6 +234,7 @@ def test_nobody_opens_a_ballot_while_all_may_commit_in_the_last_one(world: World
     assert spoken(world, (following,), later) == [(following, "prepare")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off", [-4, 4])
 def test_a_clock_that_is_wrong_by_4_seconds_stops_nobody(world: World, off: int) -> None:
     """The three members that are up need each other, and one of them has the wrong clock."""

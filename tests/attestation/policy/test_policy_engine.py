@@ -363,12 +363,14 @@ def permitted(rules: list[str]) -> str:
     return numbered(PERMIT_ALL, *rules)
 
 
+@pytest.mark.slow
 @given(forbids, st.integers(0, 2**32))
 def test_equal_facts_give_equal_bytes(rules: list[str], seed: int) -> None:
     first, again = any_request(random.Random(seed)), any_request(random.Random(seed))
     assert encode(outcome(permitted(rules), first)) == encode(outcome(permitted(rules), again))
 
 
+@pytest.mark.slow
 @given(permits, forbids, requests, st.randoms(use_true_random=False))
 def test_the_order_of_rules_does_not_matter(
     some: list[str], rules: list[str], request: PolicyRequest, source: random.Random
@@ -378,6 +380,7 @@ def test_the_order_of_rules_does_not_matter(
     assert encode(outcome("\n".join(lines), request)) == encode(outcome("\n".join(mixed), request))
 
 
+@pytest.mark.slow
 @given(permits, forbids, requests)
 def test_a_forbid_more_never_raises_the_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
@@ -390,6 +393,7 @@ def test_a_forbid_more_never_raises_the_outcome(
         assert contains(after.needs, before.needs)
 
 
+@pytest.mark.slow
 @given(permits, forbids, requests)
 def test_a_permit_more_never_lowers_the_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
@@ -400,6 +404,7 @@ def test_a_permit_more_never_lowers_the_outcome(
         assert extent_within(before.extent, after.extent)
 
 
+@pytest.mark.slow
 @given(permits, forbids, requests)
 def test_a_bundle_is_the_meet_of_its_forbids(
     some: list[str], rules: list[str], request: PolicyRequest
@@ -420,6 +425,7 @@ OF_CODE = {f"code_{name}" for name in CodeFacts.__dataclass_fields__}
 FACTS = tuple(sorted(ContextFacts.__dataclass_fields__.keys() - {"code"} | OF_CODE | {"items", "columns"}))
 
 
+@pytest.mark.slow
 @given(permits, forbids, requests)
 def test_what_the_engine_is_not_told_changes_nothing(
     some: list[str], rules: list[str], request: PolicyRequest
@@ -515,6 +521,7 @@ def test_a_fault_is_no_outcome() -> None:
     assert isinstance(evaluate(rules, with_context(weight=1)), Outcome)
 
 
+@pytest.mark.slow
 def test_any_request_is_any() -> None:
     """The arbitrary requests reach every mode, so that the laws above are about something."""
     source = random.Random(1)

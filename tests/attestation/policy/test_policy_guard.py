@@ -147,6 +147,7 @@ def test_any_text_is_compiled_or_refused_with_a_reason(text: str) -> None:
             assert compile_rules(rules).digest == hashlib.sha256(rules.encode()).digest()
 
 
+@pytest.mark.slow
 def test_hostile_nesting_never_ends_the_interpreter() -> None:
     # From Python 3.12 on a process with threads is warned of forking, which is what is tried.
     command = [sys.executable, "-P", "-W", "ignore::DeprecationWarning", hostile_policies.__file__]
@@ -154,6 +155,7 @@ def test_hostile_nesting_never_ends_the_interpreter() -> None:
     assert (done.returncode, done.stdout, done.stderr[-2_000:]) == (0, "survived\n", "")
 
 
+@pytest.mark.slow
 def test_without_the_guard_the_engine_does_end_the_process() -> None:
     """Should this fail, the engine has learned to bound its recursion: see whether the bounds can be wider."""
     program = (

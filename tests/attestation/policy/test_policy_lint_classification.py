@@ -32,6 +32,7 @@ def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
     return [(each.key[1], each.code, each.hint) for each in classification_doubts(written, members or None)]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("pattern", "known", "unknown"),
     [
@@ -56,6 +57,7 @@ def test_a_pattern_that_matches_no_asset_of_a_member(pattern: str, known: str, u
     assert told(written) == ([(0, "pattern_unmatched", unknown)] if unknown else [])
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("entries", "behind"),
     [
@@ -104,6 +106,7 @@ ASSETS = [
 ]
 
 
+@pytest.mark.slow
 @given(st.lists(PATTERNS, min_size=1, max_size=5))
 def test_an_entry_is_named_exactly_where_no_asset_comes_to_it(patterns: list[str]) -> None:
     """Law: with every entry saying something else, the named ones are those that hold for no asset."""

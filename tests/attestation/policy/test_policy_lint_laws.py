@@ -19,6 +19,8 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.writing.identifiers import pattern_matches
 from policy_worlds import BASE, FORBIDS, PERMITS, any_request, numbered
 
+pytestmark = pytest.mark.slow_file
+
 MEMBERS = ("clinic.example", "other.example", "third.example")
 CLASSES = ("health", "health/steward", "health/dpo", "research", "region-eu/care")
 RELEASED = AssetRule(
@@ -156,7 +158,6 @@ def classed(request: PolicyRequest) -> PolicyRequest:
 
 
 @given(st.data())
-@pytest.mark.slow
 def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     kind, condition = data.draw(st.sampled_from(("when", "unless"))), data.draw(conditions(action))
@@ -254,7 +255,6 @@ def test_no_text_makes_the_lint_raise(text: str) -> None:
 
 
 @given(st.data())
-@pytest.mark.slow
 def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     rules = [
@@ -307,6 +307,7 @@ def test_every_literal_and_attribute_has_its_place() -> None:
                     assert places.of(part).text.strip('"') == part["."]["attr"]
 
 
+@pytest.mark.quick
 @given(st.text("ab*", max_size=8), st.text("ab*", max_size=8), st.text("ab", max_size=6))
 def test_patterns_that_one_text_matches_meet(one: str, other: str, text: str) -> None:
     literal = tuple(text)

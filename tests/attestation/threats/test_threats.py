@@ -454,6 +454,7 @@ def test_delegation_that_widens(changes: dict[str, Any], bound: str) -> None:
     assert widened[0].parameters["bound"] == bound
 
 
+@pytest.mark.slow
 def test_preview_never_reaches_production() -> None:
     world = World()
     north = world[NORTH]
@@ -481,6 +482,7 @@ def test_preview_never_reaches_production() -> None:
     assert "credential_bound" in causes(escaping)
 
 
+@pytest.mark.slow
 def test_trust_that_steps_down_silently() -> None:
     """What was made under tier 1 flows into tier 0 only with every owner's transition."""
     world = World()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.protocol.bodies.accountability import Misbehaviour
@@ -89,6 +90,7 @@ def _late_start(world: World, actuation: SignedRecord) -> bytes:
     return late.id
 
 
+@pytest.mark.slow
 def test_two_promoted_actuations_of_one_slot() -> None:
     """Whoever holds both admits neither."""
     world = World()
@@ -118,6 +120,7 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody() -> None:
         assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
+@pytest.mark.slow
 def test_corroboration_by_those_whose_word_does_not_count() -> None:
     """Only other members, under keys in force, and not out of date."""
     world = World(policy=policy_body(observation_weight=200_000))
@@ -156,6 +159,7 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
     assert weight("north") > base
 
 
+@pytest.mark.slow
 def test_two_policies_under_one_number_are_judged_alike_by_a_stranger() -> None:
     """Rivals that the ask names itself strike each other for whoever judges again, too."""
     from comity.attestation.bundles.exporting import export_bundle
@@ -261,6 +265,7 @@ def test_policy_that_does_not_compile_is_nobodys_policy() -> None:
     assert [record.id for record, _ in admission.rejected] == [broken.id]
 
 
+@pytest.mark.slow
 def test_older_consent_named_although_a_newer_one_is_held() -> None:
     """A requester that names an owner's superseded policy is judged with the newer one."""
     world = World()

@@ -62,6 +62,7 @@ def made_twice(world: World) -> tuple[Any, Any]:
     return one, two
 
 
+@pytest.mark.slow
 def test_proof_of_two_actuations_reaches_who_holds_one_only() -> None:
     """A consumer that was shown one of both refuses it as soon as anybody tells of the other."""
     world = World()
@@ -208,6 +209,7 @@ def test_proof_never_changes_what_a_certificate_carries() -> None:
     assert all(vote.body.adverse == () for vote in after.votes.values())
 
 
+@pytest.mark.slow
 def test_owner_shown_to_have_voted_twice_is_heard_all_the_same() -> None:
     """Its vote makes up no quorum, and its say over what it owns is its own."""
     world = World()

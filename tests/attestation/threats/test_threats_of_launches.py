@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -100,6 +101,7 @@ def test_a_ticket_that_names_its_run_is_measured_by_that_alone() -> None:
     assert causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(order=st.permutations(range(6)), forgotten=st.booleans())
 def test_whatever_came_first_every_later_run_is_known_to_be_another(

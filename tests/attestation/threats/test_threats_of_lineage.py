@@ -168,6 +168,7 @@ def obliging(count: int) -> World:
     return World(policy=policy_body(rules))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [TERMS_MAX, TERMS_MAX + 1])
 def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
     world = obliging(count)

@@ -55,6 +55,7 @@ def later_than(others: list[SignedRecord], by: Any, subject: bytes) -> SignedRec
     return next(record for record in revoked_often(by, subject, 64) if record.id > bound)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["agent", "delegator"])
 def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_says(first: str) -> None:
     world = delegated()
@@ -70,6 +71,7 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
     assert tracked.standing == "refused"
 
 
+@pytest.mark.slow
 def test_an_agent_that_takes_its_own_record_back_often_hides_nothing_that_its_delegator_says() -> None:
     world = delegated()
     north = world[NORTH]
@@ -96,6 +98,7 @@ def test_a_key_that_may_not_take_back_is_looked_at_by_nobody() -> None:
     assert world[SOUTH].holdings.adverse_about([held.id]) == ()
 
 
+@pytest.mark.slow
 def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
     world = delegated()
     north = world[NORTH]
@@ -121,6 +124,7 @@ def test_a_key_that_reports_often_hides_no_report_of_another() -> None:
         assert len(looked_at) == ADVERSE_PER_SUBJECT_MAX
 
 
+@pytest.mark.slow
 def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
     world = delegated()
     made = made_by_agent(world)
@@ -139,6 +143,7 @@ def test_what_is_taken_back_often_marks_once_and_refuses_nobody() -> None:
     assert {len(vote.body.adverse) for vote in after.votes.values()} <= {1, 2}
 
 
+@pytest.mark.slow
 def test_who_voted_for_an_input_does_not_bar_it_by_words_on_its_own_vote() -> None:
     world = World()
     institute, north = world[INSTITUTE], world[NORTH]
@@ -244,6 +249,7 @@ def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "says", [_withdrawn_often, _revoked, _suspended, _released_and_revoked, _released_twice]
 )

@@ -161,6 +161,7 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
     return standing
 
 
+@pytest.mark.slow
 def test_a_trickle_of_news_uses_up_no_asks() -> None:
     """Fifty small records of a liar would else end every intent that waits; the approval still lifts it."""
     world = World(publishers=(SOUTH,))

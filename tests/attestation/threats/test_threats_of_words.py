@@ -63,6 +63,7 @@ def failed(author: Author, subject: bytes, at: int = START, number: int = 0) -> 
 # Who may report
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     "bounds",
     [
@@ -89,6 +90,7 @@ def test_agent_that_widens_its_own_credential_to_report() -> None:
     assert read.standing() == "permitted"
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("actions", [("observe",), ("materialize",), ("approve", "observe")])
 @pytest.mark.parametrize("kind", ["observation", "verification"])
 def test_agent_that_reports_within_its_credential_is_heard(kind: str, actions: tuple[str, ...]) -> None:
@@ -180,6 +182,7 @@ def test_report_of_an_agent_whose_delegator_was_revoked() -> None:
     assert read.standing() == "permitted"
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("by", ["owner", "itself"])
 @pytest.mark.parametrize("sort", ["owner", "node", "agent"])
 def test_report_that_was_taken_back_bars_nothing(sort: str, by: str) -> None:
@@ -212,6 +215,7 @@ def test_report_that_somebody_else_takes_back_stands() -> None:
 # How much of it
 
 
+@pytest.mark.slow
 def test_flood_of_reports_by_who_is_entitled_to_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A decision looks at a bounded number of them, however many are held."""
     read = Read()

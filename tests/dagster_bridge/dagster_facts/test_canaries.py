@@ -58,6 +58,7 @@ def test_dagster_asks_the_function_what_kind_it_is() -> None:
         assert question in source
 
 
+@pytest.mark.slow
 def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else() -> None:
     seen: list[str] = []
 
@@ -170,6 +171,7 @@ def test_every_way_to_load_an_input_of_a_step_goes_through_one_function() -> Non
     assert source.count(".load_input(") == 1
 
 
+@pytest.mark.slow
 def test_what_a_function_attaches_can_be_taken_out_before_dagster_looks_at_it() -> None:
     taken: list[str] = []
 

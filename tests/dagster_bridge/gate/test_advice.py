@@ -15,6 +15,8 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import RefusalForm
 from fake_node import FakeNode, execute, restricted
 
+pytestmark = pytest.mark.slow
+
 TABLE = pd.DataFrame({"a": [1, 2], "b": [3, 4]})
 
 
@@ -116,7 +118,6 @@ STARTS |= {Project(reads="names"), Project("nothing", reads="names"), Project(go
 
 
 @pytest.mark.parametrize("permit", [execute, restricted(["a"])], ids=["execute", "restrict"])
-@pytest.mark.mostly_slow(2)
 def test_all_advice_ends_with_the_asset(node: FakeNode, tmp_path: Path, permit: Any) -> None:
     node.decisions = {"source": execute}
     node.otherwise = permit

@@ -18,7 +18,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import resumed_runs
 from dagster_runs import materialized
 from houses import RunningHouse
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 JOBS: dict[str, dg.JobDefinition] = {}
 """What Dagster builds anew for each run, which has to be the same: its functions are the test's."""
@@ -82,7 +82,6 @@ def failing(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinit
     return made
 
 
-@pytest.mark.slow
 async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
     """More of them than a few: each is begun before it works."""
     async with solo(place) as house:
@@ -91,7 +90,6 @@ async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
         assert attempt == 13
 
 
-@pytest.mark.slow
 async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place: Path) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", failing(2))
@@ -105,7 +103,6 @@ async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place:
         assert body["run"]["run"] == first.run_id
 
 
-@pytest.mark.slow
 async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place: Path) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", failing(1))
@@ -117,6 +114,7 @@ async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place:
         assert body["run"]["run"] == second.run_id
 
 
+@pytest.mark.quick
 def test_what_a_run_may_still_work_on_is_not_resumed() -> None:
     """Of a group of executions, as Dagster's page and daemon make them, those count that are over."""
     over, works = dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.STARTED
@@ -158,7 +156,6 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
 
 @pytest.mark.parametrize(("failures", "attempts"), [([False], 1), ([True, False], 2)])
-@pytest.mark.slow
 async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", graph(lambda: failures.pop(0)))
@@ -167,7 +164,6 @@ async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bo
 
 
 @pytest.mark.parametrize("failures", [[], [True]])
-@pytest.mark.mostly_slow(2)
 async def test_a_graph_is_recorded_as_made_from_what_it_has_read(place: Path, failures: list[bool]) -> None:
     """Also where its input has a newer version before its next op begins."""
     async with solo(place) as house:

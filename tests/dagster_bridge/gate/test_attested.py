@@ -51,7 +51,10 @@ from studies import (
 )
 from waiting import Wait
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 RULES = (
     on("measured", '@mode("defer") @reason("tier_low") @needs("tier(at_least=1)")', "context.tier >= 1")
@@ -135,7 +138,6 @@ def from_intent(north: Member, institute: Member) -> str:
     return recognise(institute, north, "publish", "--from-intent", intent)
 
 
-@pytest.mark.slow
 def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     with software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
@@ -154,7 +156,6 @@ def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, 
     assert "device_failed" in str(failure(run(north, "measured"), "measured")), "the TPM is gone"
 
 
-@pytest.mark.slow
 def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
     here: Studies, monkeypatch: Any
 ) -> None:
@@ -221,7 +222,6 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
 MEASURED = ("distributions", "code", "lock")
 
 
-@pytest.mark.slow
 def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) -> None:
     north, institute = study(here)
     bare = voted(north, "measured", context=None)
@@ -248,7 +248,6 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
 
 
-@pytest.mark.slow
 def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
@@ -269,7 +268,6 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     assert newest(north)["evidence"][0]["freshness"] == "fresh"
 
 
-@pytest.mark.slow
 def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], policy({"*/**": "health"}), RULES)
@@ -279,7 +277,6 @@ def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies)
     assert "A coalition of one has nobody who could give a challenge." in north.says("why", "fresh")
 
 
-@pytest.mark.slow
 def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     tpm = MadeTpm()
@@ -335,6 +332,7 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
     assert [each.challenges for each in given] == [[], []]
 
 
+@pytest.mark.quick
 def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], policy({"*/**": "health"}), RULES)
@@ -366,7 +364,6 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     assert north.records("home", *RECOGNISING) == []
 
 
-@pytest.mark.slow
 def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
     here: Studies, monkeypatch: Any
 ) -> None:
@@ -378,7 +375,6 @@ def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
     assert [each.header.member for each in north.records("study", "challenge")] == [INSTITUTE]
 
 
-@pytest.mark.slow
 def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
     here: Studies, monkeypatch: Any
 ) -> None:
@@ -424,6 +420,7 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
     ]
 
 
+@pytest.mark.quick
 def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     values = recognise(

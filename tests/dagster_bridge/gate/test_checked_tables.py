@@ -16,6 +16,8 @@ from dagster_runs import failure, materialized
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 from warehouses import in_engines, warehouse_of
 
+pytestmark = pytest.mark.slow_file
+
 WITHOUT = "select id, ward, days from {s}.patients"
 ALL = "select * from {s}.patients"
 
@@ -93,6 +95,8 @@ def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
 CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("folder", ["listed", pytest.param("out", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("columns", "more", "column"),
@@ -192,6 +196,7 @@ def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
     assert run(node, duck, later).success
 
 
+@pytest.mark.quick
 def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node, tmp_path):
     def connect():
         return closing(sqlite3.connect(tmp_path / "clinic.db"))
@@ -271,7 +276,6 @@ with dagster_pipes.open_dagster_pipes() as pipes, duckdb.connect(sys.argv[1]) as
 """
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.PreviewWarning")
 def test_a_process_of_pipes_writes_into_the_file_of_a_duckdb_resource(node, tmp_path):
     from dagster_duckdb import DuckDBResource
@@ -315,6 +319,7 @@ def shown(node, name, folder):
     }
 
 
+@pytest.mark.quick
 def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_path):
     asset, _ = writing(duck, "listed/shown", f"create table {{s}}.shown as {WITHOUT}")
     assert run(node, duck, asset).success

@@ -62,6 +62,7 @@ def said(node: FakeNode) -> list[tuple[str, str, str, bool, str]]:
     return [(each.asset, each.partition, each.check, each.passed, each.severity) for each in node.checks]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("result", "wanted"),
     [
@@ -81,6 +82,7 @@ def test_what_the_work_says_of_itself_is_said_of_what_it_made(
     ), "of a version that is not recorded there is nothing to say"
 
 
+@pytest.mark.slow
 def test_a_blocking_check_that_failed_keeps_its_version_from_being_promoted(
     node: FakeNode, resources: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -97,6 +99,7 @@ def test_a_blocking_check_that_failed_keeps_its_version_from_being_promoted(
     assert len(node.checks) == 1, "nothing is said of a version that nobody can read"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [ok, lambda: bad(severity=WARN)])
 def test_a_blocking_check_that_did_not_fail_in_earnest_blocks_nothing(
     node: FakeNode, resources: dict[str, Any], result: Callable[[], Any]
@@ -104,6 +107,7 @@ def test_a_blocking_check_that_did_not_fail_in_earnest_blocks_nothing(
     assert materialize(node, made(result, blocking=True), resources=resources).success
 
 
+@pytest.mark.slow
 def test_what_is_said_after_the_output_is_of_that_version(node: FakeNode, resources: dict[str, Any]) -> None:
     @dg.asset(check_specs=[rows_there()])
     def released() -> Iterator[Any]:

@@ -17,7 +17,10 @@ from dagster_runs import failure, materialized
 from studies import on
 from warehouse_clinic import CODE, PATIENTS, POLICY, RULES, running_clinic, step
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 ALL = comity.Query("select * from s.patients")
 WARDS = dg.StaticPartitionsDefinition(["A", "B", "C"])
 PASSWORD = "hunter2zq"
@@ -112,6 +115,8 @@ class Own(dg.ConfigurableResource):
             yield connection
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("way", ["nested", "at launch", "given itself"])
 def test_a_resource_that_no_step_asks_for_gives_the_connection(project, monkeypatch, way):
     monkeypatch.setenv("WAREHOUSE_FILE", project.file)
@@ -328,6 +333,7 @@ def frame():
     return pd.DataFrame({"id": [1], "email": ["ada@mail.example"]})
 
 
+@pytest.mark.quick
 def test_frames_under_a_pattern_work_as_without_it(project):
     assets = (
         asset("own/pseudonyms", frame),
@@ -336,6 +342,8 @@ def test_frames_under_a_pattern_work_as_without_it(project):
     assert project.succeeds(*assets)["own/next"]["comity/inputs_not_bound"] == ["own/pseudonyms"]
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("manager", [dg.FilesystemIOManager, GovernedFilesIOManager])
 def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tmp_path, manager):
     def both() -> pd.DataFrame:
@@ -347,6 +355,7 @@ def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tm
     assert code_of(project.run(asset("out/both", both)), "out__both") == "staged_column_not_permitted"
 
 
+@pytest.mark.quick
 def test_only_a_frame_in_a_store_of_comity_is_reversible(project, tmp_path):
     def table() -> pd.DataFrame:
         return frame()
@@ -389,6 +398,7 @@ def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
     assert code_of(result, "own__read") == "input_not_bound"
 
 
+@pytest.mark.quick
 def test_an_old_file_does_not_pass_for_the_verified_table(project, tmp_path):
     project.resources["io_manager"] = dg.FilesystemIOManager(base_dir=str(tmp_path))
     project.succeeds(asset("out/export", frame), reader())
@@ -432,6 +442,7 @@ def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project)
     assert ("lax",) not in project.sql("show tables from s")
 
 
+@pytest.mark.quick
 def test_a_wrong_statement_is_not_repeated(project):
     def misspelled() -> comity.Query:
         return comity.Query("select emial")

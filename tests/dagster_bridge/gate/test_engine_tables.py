@@ -43,6 +43,7 @@ def run(node, warehouse, *assets, **options):
     return materialize(node, [patients_in(warehouse), *assets], resources=resources, **options)
 
 
+@pytest.mark.slow
 def test_a_query_is_restricted_in_its_engine(node, warehouse, thorough):
     if warehouse.dialect == "postgresql" and not thorough:
         pytest.skip("test_same_as_arrow.py has these restrictions in PostgreSQL: set COMITY_THOROUGH=1")

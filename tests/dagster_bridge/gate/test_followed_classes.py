@@ -19,7 +19,10 @@ from dagster_runs import failure, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from world import NORTH, policy_body
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 RULES = """
 @id("base") permit(principal, action, resource);
@@ -148,7 +151,6 @@ FILES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("dbt")
 async def test_a_class_follows_the_renamed_columns_of_dbt(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,7 @@ from dagster_runs import failure, materialize, materialized, stripped
 from fake_node import FakeNode, execute, refused, restricted, ungoverned
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
     pytest.mark.filterwarnings("ignore::dagster.PreviewWarning"),
     pytest.mark.filterwarnings("ignore::dagster.SupersessionWarning"),
@@ -166,7 +167,6 @@ WAYS = [
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
-@pytest.mark.mostly_slow(4)
 def test_a_run_is_gated_and_its_bytes_are_restricted(
     study: Study, way: Callable[[Study], dg.JobDefinition]
 ) -> None:
@@ -230,7 +230,6 @@ MANAGERS: dict[str, Callable[[Path], Any]] = {
 
 
 @pytest.mark.parametrize("manager", MANAGERS.values(), ids=MANAGERS)
-@pytest.mark.mostly_slow(2)
 def test_an_io_manager_of_the_project_gets_what_the_permit_allows(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[Path], Any]
 ) -> None:
@@ -299,6 +298,7 @@ def test_a_function_that_returns_nothing_is_recorded_without_content(study: Stud
     assert study.ran == []
 
 
+@pytest.mark.quick
 def test_data_that_a_function_stores_by_itself_are_bound_where_their_place_is_declared(
     study: Study, tmp_path: Path
 ) -> None:
@@ -377,7 +377,6 @@ LAZY = "\n@dg.definitions\ndef defs() -> dg.Definitions:\n    return made()\n"
 
 
 @pytest.mark.parametrize("ending", [DIRECT, LAZY], ids=["direct", "lazy"])
-@pytest.mark.slow
 def test_commands_of_dagster_run_governed_steps(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -406,6 +405,7 @@ def test_commands_of_dagster_run_governed_steps(
     assert [form.step for form in node.steps] == ["released", "mail"]
 
 
+@pytest.mark.quick
 def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) -> None:
     @dg.definitions
     def lazy() -> dg.Definitions:
@@ -415,7 +415,6 @@ def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) ->
         govern(lazy)
 
 
-@pytest.mark.slow
 def test_a_folder_of_definitions_is_governed_whole(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -445,7 +444,6 @@ def test_a_folder_of_definitions_is_governed_whole(
     assert not job.execute_in_process(raise_on_error=False).success
 
 
-@pytest.mark.slow
 def test_definitions_that_share_an_asset_are_governed_each(study: Study) -> None:
     made = study.asset()
     for others in ([], [study.asset("other")]):
@@ -460,7 +458,6 @@ def names(events: Sequence[dg.DagsterEvent]) -> Iterator[str]:
         yield event.event_type_value
 
 
-@pytest.mark.slow
 def test_a_failure_of_a_read_is_not_retried_either(study: Study) -> None:
     @dg.asset(retry_policy=dg.RetryPolicy(max_retries=3))
     def report(released: pd.DataFrame) -> pd.DataFrame:

@@ -21,6 +21,7 @@ from dagster_runs import failure, materialize, materialized, stripped
 from fake_node import FakeNode, execute, restricted
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
     pytest.mark.filterwarnings("ignore:Class `ExpectationResult`"),
 ]
@@ -202,6 +203,7 @@ def test_a_data_version_stays(node: FakeNode, tmp_path: Path) -> None:
     assert (event.materialization.tags or {})["dagster/data_version"] == "seven"
 
 
+@pytest.mark.quick
 def test_a_neighbour_in_another_store_keeps_what_the_bridge_says_of_it(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -259,6 +261,8 @@ def odd(kind: str) -> pd.DataFrame:
     return people().assign(time=pd.Series([{SECRET: 1}, [SECRET], SECRET], dtype=object))
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("kind", ["mixed", "permitted", "shapes"])
 def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path: Path, kind: str) -> None:
     @dg.asset
@@ -300,6 +304,8 @@ NESTED = {
 }
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("kind", NESTED)
 def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     node: FakeNode, tmp_path: Path, kind: str
@@ -314,7 +320,6 @@ def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     assert not list(tmp_path.rglob("*.parquet"))
 
 
-@pytest.mark.slow
 def test_lists_of_plain_values_and_whole_tables_may_nest(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def released() -> pa.Table:
@@ -402,6 +407,7 @@ def test_an_index_is_never_written(node: FakeNode, tmp_path: Path, index: str) -
         assert kept_out not in plain_bytes(file)
 
 
+@pytest.mark.quick
 def test_values_between_ops_are_private(node: FakeNode, tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
@@ -419,7 +425,6 @@ def test_values_between_ops_are_private(node: FakeNode, tmp_path: Path) -> None:
     assert all(".intermediate" in path.parts for path in held)
 
 
-@pytest.mark.slow
 def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path) -> None:
     seen: list[tuple[str, str]] = []
 
@@ -450,7 +455,6 @@ def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path)
     assert SECRET not in said(result)
 
 
-@pytest.mark.slow
 def test_what_an_ungoverned_function_says_is_kept(node: FakeNode) -> None:
     for form in (as_output, through_the_context, as_a_coroutine):
         governed, plain = materialize(node, form()), dg.materialize([form()])

@@ -16,6 +16,7 @@ from dagster_runs import Runnable, failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, refused, ungoverned
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
     pytest.mark.filterwarnings("ignore::dagster.PreviewWarning"),
 ]
@@ -107,6 +108,8 @@ def loaded_by_a_graph(made: dg.AssetsDefinition) -> list[Runnable]:
     return [dg.graph_asset(reader)]
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     "form", [loaded_by_an_asset, loaded_by_an_input_manager, loaded_by_a_check, loaded_by_a_graph]
 )
@@ -144,6 +147,7 @@ def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loa
     assert loads.names == []
 
 
+@pytest.mark.quick
 def test_an_ungoverned_step_is_loaded_by_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
     made = released()
     resources = {"io_manager": loads.manager(), "files": loads.manager()}
@@ -199,6 +203,7 @@ def test_an_op_without_assets_has_the_governed_asset_that_it_reads_verified(
     assert seen == []
 
 
+@pytest.mark.quick
 def test_an_op_that_names_its_asset_itself_is_known_to_read_it(node: FakeNode, loads: Loads) -> None:
     key = dg.AssetKey("released")
 
@@ -260,7 +265,6 @@ def observed(folder: Path) -> list[Runnable]:
 
 
 @pytest.mark.parametrize("form", [external, source, observed])
-@pytest.mark.mostly_slow(3)
 def test_an_asset_that_is_made_elsewhere_is_verified(
     node: FakeNode, tmp_path: Path, form: Callable[[Path], list[Runnable]]
 ) -> None:
@@ -301,7 +305,6 @@ def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
     assert job.execute_in_process().success
 
 
-@pytest.mark.slow
 def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, tmp_path: Path) -> None:
     days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     last_three = dg.TimeWindowPartitionMapping(
@@ -364,6 +367,7 @@ def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_
     assert failure(result, "total")[1]["comity/causes"][0]["code"] == "digest_differs"
 
 
+@pytest.mark.quick
 def test_a_range_reads_the_partitions_of_its_range(node: FakeNode, tmp_path: Path) -> None:
     days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     policy = dg.BackfillPolicy.single_run()

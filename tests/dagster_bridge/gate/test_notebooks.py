@@ -37,6 +37,7 @@ class Notebook:
             exec(compile(cell, name, "exec"), self.names)  # noqa: S102  as IPython does
 
 
+@pytest.mark.slow
 def test_cells_are_measured_and_may_run_again(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

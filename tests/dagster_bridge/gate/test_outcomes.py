@@ -142,6 +142,7 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 3
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("status", "code", "expected"),
     [
@@ -175,6 +176,7 @@ def test_no_home_at_all_says_what_to_set() -> None:
     assert "set COMITY_HOME" in failure(result, "released")[0]
 
 
+@pytest.mark.slow
 def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     made = asset()
@@ -183,6 +185,7 @@ def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pyt
     assert dg.materialize([made]).success
 
 
+@pytest.mark.slow
 def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     def expired(form: StartForm) -> StartAnswer:
         raise Refusal(409, "permit_expired", "the permit expired at 12:00")
@@ -197,6 +200,7 @@ def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
+@pytest.mark.slow
 def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> None:
     def expired(form: StartForm) -> StartAnswer:
         raise Refusal(409, "permit_expired")
@@ -278,6 +282,7 @@ def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path:
     assert len(node.steps) == 1
 
 
+@pytest.mark.slow
 def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None:
     attempts: list[int] = []
 

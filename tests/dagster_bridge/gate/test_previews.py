@@ -180,6 +180,7 @@ def only_ops() -> None:
     kept_by_name()
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
     ("made", "names"),
     [
@@ -229,8 +230,8 @@ def in_database(folder: str) -> Any:
     return DuckDBPandasIOManager(database=f"{folder}.duckdb")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manager", [in_files, in_database])
-@pytest.mark.mostly_slow(2)
 def test_a_preview_with_the_store_of_production_writes_nothing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[str], Any]
 ) -> None:

@@ -146,6 +146,7 @@ def people(*columns: str) -> Any:
     return made
 
 
+@pytest.mark.slow
 def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     node: FakeNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -190,6 +191,7 @@ AS_DAGSTER = {"custom_user_agent": "dagster"}
 """Dagster leaves the connection of a failed write open, and all connections of a process need one configuration."""
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("columns", "decide", "said"),
     [
@@ -264,6 +266,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
     assert not held
 
 
+@pytest.mark.slow
 def test_only_a_missing_table_counts_as_missing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -308,6 +311,7 @@ def test_a_version_that_cannot_be_loaded_is_not_taken_for_a_missing_one(
     assert "`dagster asset wipe plain/people`" in text
 
 
+@pytest.mark.slow
 def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_path: Path) -> None:
     days = dg.DailyPartitionsDefinition("2026-01-01", end_date="2026-01-05")
     single = dg.BackfillPolicy.single_run()
@@ -384,6 +388,7 @@ class Report:
     file: Path | None = None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["pickled", "in memory"])
 def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path: Path, store: str) -> None:
     lake = tmp_path / "lake.parquet"

@@ -68,6 +68,7 @@ def stopped() -> Iterator[Stopped]:
         stopped.stop()
 
 
+@pytest.mark.slow
 def test_what_was_made_waits_for_a_node_that_is_started_again(stopped: Stopped, tmp_path: Path) -> None:
     stopped.back_s = WAIT_S - 1
     assert stopped.make(tmp_path, stopped.stop).success

@@ -206,6 +206,7 @@ def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -
     assert node.steps[-1].inputs == [InputForm("visits", "north"), InputForm("visits", "south")]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
     @dg.asset(
@@ -228,6 +229,7 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
     assert set(materialized(result)) == {"charts[a]", "charts[b]", "charts[c]"}
 
 
+@pytest.mark.slow
 def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
     @dg.asset(
         partitions_def=dg.MultiPartitionsDefinition(
@@ -245,6 +247,7 @@ def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
     assert [each.partition for each in node.steps[0].outputs] == ["1|north"]
 
 
+@pytest.mark.slow
 def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: Ran) -> None:
     @dg.asset
     def patients() -> int:
@@ -266,6 +269,7 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: Ra
     assert (form.outputs, form.inputs) == ([], [InputForm("patients")])
 
 
+@pytest.mark.slow
 def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: Ran) -> None:
     @dg.op
     def export() -> None:
@@ -373,6 +377,7 @@ def test_declared_columns_are_asked_for(node: FakeNode) -> None:
     assert node.steps[0].outputs[0].columns == ["time", "sex"]
 
 
+@pytest.mark.slow
 def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
     partner = dg.AssetSpec("north_released", metadata={"comity/asset": "clinic-north.example/released"})
 
@@ -385,6 +390,7 @@ def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
     assert node.steps[0].inputs == [InputForm("clinic-north.example/released")]
 
 
+@pytest.mark.slow
 def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_so(
     node: FakeNode, ran: Ran
 ) -> None:

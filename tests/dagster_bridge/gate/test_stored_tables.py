@@ -163,6 +163,7 @@ GROWING = {
 """By asset: its permit, `days` and `out` of its old row, and why it is not recorded."""
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("store", [Folder, Lines, Rows])
 def test_old_rows_are_held_to_the_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
     manager, answer = store(UPath(tmp_path)), node.answer
@@ -236,6 +237,7 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
     assert "still has rows that the permit leaves out" in text
 
 
+@pytest.mark.slow
 def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def people() -> WrittenFile:
@@ -249,6 +251,7 @@ def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tm
     assert [(each.obligation, each.rows) for each in node.actuations[0].withheld] == [("without_flagged", 1)]
 
 
+@pytest.mark.slow
 async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(place: Path) -> None:
     def test(home: Path) -> None:
         def run(name: str, table: pd.DataFrame, **metadata: str) -> dg.ExecuteInProcessResult:

@@ -110,6 +110,7 @@ def test_one_subject_has_one_text() -> None:
     assert {subject_text(each) for each in (0.5, 2.0**53, float("inf"), True, b"4711", [4711])} == {None}
 
 
+@pytest.mark.slow
 async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def typed(command: str) -> str:
         if "FINGERPRINT" in command:
@@ -246,6 +247,7 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
     await beside_a_node(place, test)
 
 
+@pytest.mark.slow
 async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
     def test(home: Home) -> None:
         names = ("changed", "emptied", "lost", "sound")
@@ -290,6 +292,7 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
     await beside_a_node(place, test)
 
 
+@pytest.mark.slow
 async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
     place: Path, monkeypatch: pytest.MonkeyPatch, log: list[Any]
 ) -> None:

@@ -66,6 +66,7 @@ class Telltale:
         raise RuntimeError(SECRET)
 
 
+@pytest.mark.slow
 def test_no_value_reaches_the_event_log_through_an_exception_of_its_own(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -173,6 +174,7 @@ def reporting(way: str, event: dg.AssetMaterialization) -> dg.JobDefinition:
     return nightly
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("way", ["log_event", "yield"])
 def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: str) -> None:
     node.governs(f"{MEMBER}/released")
@@ -315,6 +317,7 @@ def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
         assert (own / name).read_bytes() == (shared / name).read_bytes()
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("moved", [0, 1])
 def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, moved: int) -> None:
     node.otherwise = execute
@@ -372,6 +375,7 @@ def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
         parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(32_000_000, 7))
 
 
+@pytest.mark.slow
 def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
     long = pa.array(["x" * 1_000]).take(pa.array(np.zeros(20_000, dtype="int64")))
     data = table_bytes(pa.table({"a": long}), "parquet")
@@ -387,6 +391,7 @@ def test_short_lines_of_a_wide_csv_file_are_counted_as_wide() -> None:
         parse_table(data, "csv", as_arrow=False, bounds=ReadBounds(1_000_000))
 
 
+@pytest.mark.slow
 def test_a_partners_large_table_is_refused_and_may_be_allowed(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = execute
     wide = table_asset("released", pa.table({"a": np.zeros(100_000, dtype="int64")}))
@@ -483,6 +488,7 @@ def test_without_dagster_the_import_says_what_to_install() -> None:
     )
 
 
+@pytest.mark.slow
 def test_reads_name_the_partition_to_the_node(node: FakeNode, tmp_path: Path) -> None:
     """The fake's ledger is by partition; what it is asked is what it looks at."""
     asked: list[ReadForm] = []

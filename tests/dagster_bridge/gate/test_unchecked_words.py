@@ -111,6 +111,7 @@ class Growing(dg.IOManager):
         return pd.concat(self.tables, ignore_index=True)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_counted", [True, False], ids=["a frame", "a dict of lists"])
 async def test_older_rows_of_a_store_have_not_met_the_newest_list(place: Path, *, is_counted: bool) -> None:
     parts = [

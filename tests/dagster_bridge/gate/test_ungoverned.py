@@ -14,6 +14,8 @@ from comity.dagster_bridge import GovernedFilesIOManager
 from dagster_runs import failure, stripped
 from fake_node import FakeNode, execute
 
+pytestmark = pytest.mark.slow_file
+
 # What these tests make are numbers, which no IO manager binds to lineage.
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
 
@@ -77,7 +79,6 @@ def test_event_logs_are_equal_with_and_without(node: FakeNode) -> None:
     assert stripped(materialize(node, *_pipeline())) != stripped(plain)
 
 
-@pytest.mark.slow
 def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
     node.decisions = {"later": execute}
@@ -86,7 +87,6 @@ def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> Non
     assert theirs == [each for each in stripped(plain) if '"step_key": "later"' not in each]
 
 
-@pytest.mark.slow
 def test_while_the_node_is_down_what_its_list_does_not_name_runs_as_before(home: Path) -> None:
     node = FakeNode(home)
     node.governs("clinic-north.example/released", "clinic-south.example/**")
@@ -114,6 +114,7 @@ def _chain() -> list[dg.AssetsDefinition]:
     return [released, cleaned, report, menu]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "pattern", ["clinic-north.example/released", "*/released", "clinic-north.example/rel*"]
 )
@@ -128,7 +129,6 @@ def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) 
         assert "no Comity node listens" in failure(result, "released")[0]
 
 
-@pytest.mark.slow
 def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeNode, home: Path) -> None:
     with dg.DagsterInstance.ephemeral() as instance:
         node.governs("clinic-north.example/released")
@@ -142,6 +142,8 @@ def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeN
     assert [event.step_key for event in result.all_events if event.is_step_success] == ["menu"]
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("content", ["{", "[]", '{"patterns": ["a"]}', '{"member": 1, "patterns": []}'])
 def test_a_list_that_cannot_be_read_rules_nothing_out(home: Path, content: str) -> None:
     (home / "governed.json").write_text(content)

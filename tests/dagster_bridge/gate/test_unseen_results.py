@@ -98,6 +98,7 @@ def test_the_annotation_and_the_source_tell_a_value_only_if_it_is_certain() -> N
             assert Origin(made.key, made.op, made.op.output_defs[0]).kind() is kind, function.__name__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decide", [restricted(["days"]), listed], ids=["restricted", "listed"])
 def test_a_function_without_a_value_is_refused_before_it_runs_or_named_after(
     node: FakeNode, tmp_path: Path, decide: Any

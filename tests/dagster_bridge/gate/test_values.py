@@ -35,7 +35,10 @@ from houses import environment, found, inhabited
 from patient_values import after, before, texts, values_policy
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 in_thread = trio.to_thread.run_sync
 
 
@@ -84,7 +87,6 @@ def database_rows(path: Path, table: str) -> Any:
         return texts(connection.sql(f"SELECT id, born, zip, cost, notes FROM {table}").fetchall())
 
 
-@pytest.mark.slow
 async def test_every_store_keeps_the_same_values(place: Path) -> None:
     def test(home: Home) -> None:
         withdraw(home, place, 4)
@@ -149,7 +151,6 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
         await in_thread(test, house.home)
 
 
-@pytest.mark.slow
 async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: Path) -> None:
     def run(home: Home, form: str, setting: str = "", status: int = 0) -> Any:
         output = f'asset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'

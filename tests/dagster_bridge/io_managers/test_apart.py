@@ -19,7 +19,10 @@ from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX, sample_of
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 ROWS = 2_500
 
@@ -84,6 +87,7 @@ def released() -> dg.AssetsDefinition:
     return released
 
 
+@pytest.mark.quick
 def test_a_dry_run_is_verified_recorded_and_taken_away(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
@@ -103,6 +107,7 @@ def test_a_dry_run_is_verified_recorded_and_taken_away(
     ]
 
 
+@pytest.mark.quick
 def test_a_dry_run_that_breaks_its_permit_says_so(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("dry_run", restricted(["n"]))
 
@@ -144,6 +149,7 @@ def test_a_sample_of_what_the_work_wrote_by_itself(node: FakeNode, own: Own) -> 
     assert len(pd.read_parquet(own.file(way="sampled"))) == SAMPLE_ROWS_MAX
 
 
+@pytest.mark.quick
 def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     """Groups that the whole table fills, and a sample of it does not."""
     small = TermForm("min_group_rows", {"column": "n", "rows": 2})
@@ -158,7 +164,6 @@ def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     assert node.actuations[-1].rows == 0
 
 
-@pytest.mark.slow
 def test_the_next_step_of_the_way_reads_what_the_step_before_made(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
@@ -226,6 +231,7 @@ def test_a_preview_is_kept_beside_production_and_read_in_the_preview_alone(
     assert [name for name in own.everything() if "/.apart/preview/pr-12/" not in name] == before
 
 
+@pytest.mark.quick
 def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
@@ -250,7 +256,6 @@ def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
     assert node.reads[-1].realm == "preview/pr-12"
 
 
-@pytest.mark.slow
 def test_without_something_apart_the_version_that_stands_is_read(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
@@ -267,6 +272,7 @@ def test_without_something_apart_the_version_that_stands_is_read(
     assert seen == [ROWS]
 
 
+@pytest.mark.quick
 def test_what_cannot_be_kept_apart_is_not_made(
     node: FakeNode, own: Own, tmp_path: Path, released: dg.AssetsDefinition
 ) -> None:

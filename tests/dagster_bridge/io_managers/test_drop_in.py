@@ -17,7 +17,10 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, ungoverned
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 STORES = ["files", "duckdb"]
 TABLE = pa.table({"a": [1, 2], "name": ["x", None]})
@@ -52,7 +55,6 @@ class Readers:
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.mostly_slow(2)
 def test_the_next_step_gets_the_kind_of_table_that_it_names_or_that_was_returned(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
@@ -97,7 +99,6 @@ def sales(*days: str) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.mostly_slow(2)
 def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_table(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
@@ -135,6 +136,8 @@ def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_ta
         }
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
     ("table", "metadata", "words"),
     [
@@ -157,7 +160,6 @@ def test_a_table_that_cannot_be_split_is_not_written(
     assert node.actuations == []
 
 
-@pytest.mark.slow
 def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -199,7 +201,6 @@ def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: 
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.mostly_slow(2)
 def test_an_asset_that_no_policy_covers_keeps_any_value(node: FakeNode, tmp_path: Path, store: str) -> None:
     node.otherwise = ungoverned
     node.governs("*/other")

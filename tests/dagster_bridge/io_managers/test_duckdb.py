@@ -27,7 +27,7 @@ from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning,
 from example_project import definitions
 from fake_node import FakeNode, execute, fake_home, restricted, ungoverned
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 COLUMNS = ["time", "sex"]
 SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
@@ -104,6 +104,7 @@ def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own
     assert "is not there" in failure(result, "released")[0]
 
 
+@pytest.mark.quick
 def test_an_ungoverned_asset_is_kept_in_the_same_way(node: FakeNode, own: Own) -> None:
     node.otherwise = ungoverned
     node.governs("*/other")
@@ -117,7 +118,6 @@ def arrow_of(table: Any) -> Any:
 
 
 @pytest.mark.parametrize(("annotation", "kind"), [(pa.Table, pa.Table), (pl.DataFrame, pl.DataFrame)])
-@pytest.mark.mostly_slow(2)
 def test_every_type_of_the_form_comes_back_as_it_was_written(
     node: FakeNode, own: Own, annotation: Any, kind: type
 ) -> None:
@@ -127,7 +127,6 @@ def test_every_type_of_the_form_comes_back_as_it_was_written(
     assert table_digest(arrow_of(read)) == table_digest(EVERY_TYPE)
 
 
-@pytest.mark.slow
 def test_a_table_without_rows_is_a_version(node: FakeNode, own: Own) -> None:
     assert materialize(node, returning(EVERY_TYPE.slice(0, 0)), resources=own.resources()).success
     assert consumed(node, own, pa.Table).num_rows == 0
@@ -167,7 +166,6 @@ def partitioned(node: FakeNode, own: Own, key: str, table: object) -> dg.Execute
     return materialize(node, asset, resources=own.resources(), partition=key)
 
 
-@pytest.mark.slow
 def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(node: FakeNode, own: Own) -> None:
     for key in ("b", "it's", "a"):
         assert partitioned(node, own, key, frame()).success
@@ -237,7 +235,6 @@ def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: Own) -> Non
     assert [each["asset"] for each in inputs] == ["clinic-north.example/released"]
 
 
-@pytest.mark.slow
 def test_the_packages_of_a_database_are_asked_for_when_it_is_used(tmp_path: Path) -> None:
     """The bridge is imported, and its files are kept, where DuckDB is not installed."""
     program = """
@@ -265,6 +262,7 @@ except ConfigError as exc:
     assert "pip install '/path/to/comity[tables,duckdb]'" in done.stdout
 
 
+@pytest.mark.quick
 def test_a_folder_that_cannot_be_written_is_named(own: Own) -> None:
     own.path.parent.mkdir()
     own.path.mkdir()
@@ -282,6 +280,7 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
         storage.current(RELEASED)
 
 
+@pytest.mark.quick
 def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: Path) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute("CREATE VIEW t AS SELECT CAST(x AS INTEGER) AS n FROM (VALUES ('secret-7')) v(x)")

@@ -26,7 +26,7 @@ from houses import RunningHouse, found, hand_of, inhabited
 from waiting import Wait
 from world import NORTH, SOUTH, policy_body
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 OFFICER, ASSET = "data-protection-officer", f"{NORTH}/pooled"
 POLICY = policy_body(

@@ -34,6 +34,8 @@ from fake_node import (
     ungoverned,
 )
 
+pytestmark = pytest.mark.slow_file
+
 COLUMNS = ["time", "sex"]
 
 
@@ -334,7 +336,6 @@ def test_the_gate_is_asked_once_for_inputs_and_function(node: FakeNode, places: 
     assert [form.step for form in node.steps] == ["released", "pooled"]
 
 
-@pytest.mark.slow
 def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> None:
     sites = dg.StaticPartitionsDefinition(["north/1", "..", "a b"])
 
@@ -361,7 +362,6 @@ def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> No
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-@pytest.mark.slow
 def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places: Places) -> None:
     def made_of(value: Any) -> dg.AssetsDefinition:
         @dg.asset(
@@ -468,6 +468,7 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
         defs.load_asset_value("released")
 
 
+@pytest.mark.quick
 def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     node: FakeNode, places: Places
 ) -> None:
@@ -500,6 +501,7 @@ def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, p
     assert node.reads == []
 
 
+@pytest.mark.quick
 def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Places) -> None:
     node.otherwise = execute
     assert materialize(node, released(), resources=places.resources(publish=["released"])).success

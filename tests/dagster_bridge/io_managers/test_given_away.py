@@ -22,6 +22,8 @@ from dagster_runs import materialize, materialized, run_beside
 from fake_node import FakeNode, Refusal, execute
 from world import COLUMNS, NORTH
 
+pytestmark = pytest.mark.slow
+
 
 def table() -> pd.DataFrame:
     return pd.DataFrame({name: [1] * 5 for name in COLUMNS})

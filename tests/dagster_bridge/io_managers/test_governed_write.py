@@ -26,7 +26,7 @@ from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, Refusal, execute, fake_home, restricted
 from forking import WITHOUT_THREADS
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 COLUMNS = ["time", "sex"]
 SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
@@ -146,6 +146,7 @@ def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None
     assert not own.file.exists()
 
 
+@pytest.mark.quick
 def test_staged_bytes_that_somebody_changed_are_discarded(
     node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +163,7 @@ def test_staged_bytes_that_somebody_changed_are_discarded(
     assert (len(node.discards), own.file.exists(), own.staged()) == (1, False, [])
 
 
+@pytest.mark.quick
 def test_code_that_changed_since_the_step_asked_makes_nothing(
     node: FakeNode, own: Own, tmp_path: Path
 ) -> None:
@@ -193,12 +195,14 @@ def test_what_cannot_be_recorded_is_discarded_all_the_same(
     assert (own.staged(), own.file.exists()) == ([], False)
 
 
+@pytest.mark.quick
 def test_of_a_file_that_was_not_written_nothing_is_recorded(node: FakeNode, own: Own) -> None:
     result = materialize(node, writing(own, frame(), own.scratch.unlink), resources=own.resources())
     assert "is not there" in failure(result, "released")[0]
     assert (node.actuations, node.discards) == ([], [])
 
 
+@pytest.mark.quick
 def test_an_ungoverned_asset_may_be_written_by_its_function_too(node: FakeNode, own: Own) -> None:
     from fake_node import ungoverned
 
@@ -329,7 +333,6 @@ def read_by_a_consumer(own: Own, node: FakeNode) -> int:
     return seen[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
     node: FakeNode, own: Own, nursery: Nursery, when: str, *, thorough: bool
@@ -354,7 +357,6 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert expected > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_whoever_is_killed_while_a_version_is_put_back_leaves_one_of_both_whole(
     own: Own, nursery: Nursery, when: str, *, thorough: bool

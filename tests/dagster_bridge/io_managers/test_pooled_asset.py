@@ -33,6 +33,7 @@ def failure(result):
     return event.step_failure_data.user_failure_data
 
 
+@pytest.mark.slow
 def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
     wards = pooled_asset("wards", SQL, sites=[NORTH, SOUTH], wait_max_s=0, retry_policy=dg.RetryPolicy())
     total = pooled_asset(
@@ -81,6 +82,7 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
             assert institute.version(name, "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("manager", "options", "words"),
     [
@@ -110,6 +112,7 @@ def test_a_wrong_option_is_refused_at_once(options):
         pooled_asset("wards", SQL, **options)
 
 
+@pytest.mark.slow
 def test_a_function_that_looks_like_a_pooled_asset_meets_the_gate(node, tmp_path):
     @dg.asset(name="wards")
     @functools.wraps(function_of(pooled_asset("wards", SQL).op))
@@ -135,6 +138,7 @@ GOVERN
 """
 
 
+@pytest.mark.slow
 def test_the_launch_gate_asks_only_for_the_other_assets(node, tmp_path):
     node.otherwise = execute
     node.governs("*/**")

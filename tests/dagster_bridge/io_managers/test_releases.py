@@ -118,6 +118,7 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
         assert copies.are_due(b"", recovered=False)
 
 
+@pytest.mark.slow
 async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) -> None:
     """South may have the data at once, the institute when its people have agreed, and so may a shared folder."""
     releases = (Release("plain", (SOUTH,)), Release("plain", (INSTITUTE,), ("data-protection-officer",)))

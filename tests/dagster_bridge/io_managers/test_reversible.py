@@ -200,6 +200,7 @@ GOVERN
 """
 
 
+@pytest.mark.slow
 def test_a_launch_and_its_step_say_the_same(tmp_path: Path) -> None:
     with fake_home() as home, FakeNode(home, otherwise=execute).running() as node:
         node.governs("*/**")

@@ -80,6 +80,7 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path) -> Kept:
     return Kept(tmp_path, request.param)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("store", ["files", "duckdb"])
 def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> None:
     for versions, word in ((2, "versioned"), (0, "swap")):
@@ -92,12 +93,14 @@ def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> 
 # Rolled back
 
 
+@pytest.mark.mostly_slow(2)
 def test_versions_that_are_rolled_back_in_a_row_give_way_to_the_one_before_both(kept: Kept) -> None:
     kept.make(1, 2, 3)
     assert (kept.back(2), kept.there()) == (True, 2)
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
+@pytest.mark.mostly_slow(2)
 def test_a_version_that_was_rolled_back_takes_no_room_from_those_that_stand(kept: Kept) -> None:
     kept.make(1, 2, 3)
     assert kept.back(2)
@@ -117,6 +120,7 @@ def test_of_versions_that_were_rolled_back_no_more_are_kept_than_of_others(kept:
     assert kept.there() == 7
 
 
+@pytest.mark.mostly_slow(2)
 def test_a_mount_that_lacks_operations_keeps_versions_as_well(
     kept: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,8 +158,8 @@ def test_a_mount_that_lacks_operations_keeps_versions_as_well(
 # Late
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("later", [3, 1_797_561_234, 2**63 - 1])
-@pytest.mark.mostly_slow(2)
 def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept, later: int) -> None:
     """Its node was restored from a backup meanwhile, and goes on from a much higher number; or not."""
     kept.make(1)
@@ -169,6 +173,7 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
+@pytest.mark.mostly_slow(2)
 def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(kept: Kept) -> None:
     kept.make(1)
     late = kept.stage(2)
@@ -353,7 +358,7 @@ def writing(kept: Kept, table: pd.DataFrame) -> dg.AssetsDefinition:
     return made
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.slow
 def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_that_comes(
     node: FakeNode, kept: Kept
 ) -> None:

@@ -84,6 +84,7 @@ def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
     assert list(pd.read_parquet(file)["site"].cat.categories) == ["a"]
 
 
+@pytest.mark.slow
 def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -94,6 +95,7 @@ def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
     assert pq.read_table(tmp_path / "own" / "released.parquet").to_pydict() == {"time": [2, 3]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "code"),
     [
@@ -115,6 +117,7 @@ def test_a_column_that_can_hide_others_is_refused_whoever_writes_it(
     assert node.actuations == []
 
 
+@pytest.mark.slow
 def test_a_second_column_of_a_permitted_name_is_refused(node: FakeNode, tmp_path: Path) -> None:
     twice = pa.table([pa.array([1]), pa.array(["anna"])], names=["time", "time"])
     for decide in (restricted(["time"]), execute):
@@ -122,6 +125,7 @@ def test_a_second_column_of_a_permitted_name_is_refused(node: FakeNode, tmp_path
         assert codes(made(node, tmp_path, parquet(tmp_path, twice), "parquet")) == ["columns_not_named"]
 
 
+@pytest.mark.slow
 def test_without_a_restriction_a_file_stays_as_it_was_written(node: FakeNode, tmp_path: Path) -> None:
     table = pa.table({"time": [{"t": 1}]}).replace_schema_metadata({"geo": "{}"})
     assert made(node, tmp_path, parquet(tmp_path, table), "parquet").success
@@ -132,6 +136,7 @@ def test_without_a_restriction_a_file_stays_as_it_was_written(node: FakeNode, tm
 # CSV
 
 
+@pytest.mark.slow
 def test_a_csv_file_as_people_save_it_is_one_table_for_every_reader(node: FakeNode, tmp_path: Path) -> None:
     written = csv(tmp_path, "Report\ntime;site\n1,5;a\n")
     assert codes(made(node, tmp_path, written, "csv")) == ["not_a_table"]
@@ -150,6 +155,7 @@ def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, 
     assert not (tmp_path / "own" / "released.csv").exists()
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("sites", "fits"),
     [
@@ -161,7 +167,6 @@ def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, 
         (["1e1", "10"], False),
     ],
 )
-@pytest.mark.mostly_slow(2)
 def test_groups_of_a_csv_file_are_those_of_its_texts(
     node: FakeNode, tmp_path: Path, sites: list[str], *, fits: bool
 ) -> None:
@@ -182,8 +187,8 @@ def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) ->
     assert sample.read_text() == "time,site\n3,NA\n4,NA\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [["NA", "NA", "DE", "DE"], ["", "", "x", "x"], ["a\rb", "a\rb"]])
-@pytest.mark.mostly_slow(3)
 def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     node: FakeNode, tmp_path: Path, sites: list[str]
 ) -> None:
@@ -193,6 +198,7 @@ def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     assert node.actuations[0].rows == len(sites)
 
 
+@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize(
     ("site", "partition", "fits"),
     [
@@ -205,7 +211,6 @@ def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     ],
 )
 @pytest.mark.parametrize("form", ["csv", "parquet"])
-@pytest.mark.mostly_slow(5)
 def test_a_partition_is_told_by_its_key_and_not_by_a_number(
     node: FakeNode, tmp_path: Path, site: object, partition: str, form: str, *, fits: bool
 ) -> None:

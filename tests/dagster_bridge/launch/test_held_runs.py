@@ -16,7 +16,10 @@ from dagster_queue import Queue
 from fake_node import MEMBER, FakeNode, deferred, execute, fake_home, refused
 from launching import launching
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 TICK = {"dagster/schedule_name": "nightly"}
 
@@ -38,7 +41,6 @@ def asked_at(made: Queue, run: str) -> int:
     return made.time(run, "asked_at")
 
 
-@pytest.mark.slow
 def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -66,6 +68,7 @@ def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
         assert metadata["comity/votes"]
 
 
+@pytest.mark.quick
 def test_what_a_person_executes_again_is_no_tick(tmp_path: Path, node: FakeNode) -> None:
     """Dagster copies the tags of the schedule; what its daemon tries again has one more."""
     with launching(tmp_path, node) as made:
@@ -114,7 +117,6 @@ def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_ove
         assert len(node.launches) == before + 1
 
 
-@pytest.mark.slow
 def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeNode) -> None:
     node.governs("*/a", "*/other")
     node.decisions = {"a": execute, "other": deferred}
@@ -136,6 +138,7 @@ def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeN
         }
 
 
+@pytest.mark.quick
 def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, old, forced = (made.submit("a") for _ in range(3))
@@ -152,6 +155,7 @@ def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: Fake
         assert node.ended == [cancelled, forced, old]
 
 
+@pytest.mark.quick
 def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -167,6 +171,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
         assert (made.status(run), node.ended) == ("CANCELED", [run])
 
 
+@pytest.mark.quick
 def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -254,7 +259,6 @@ def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path,
         assert made.tags(permitted).items() >= (OVER | {"outcome": "execute", "reason": "permitted"}).items()
 
 
-@pytest.mark.slow
 def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = made.submit("a")
@@ -277,7 +281,6 @@ def test_the_process_of_a_run_looks_at_no_other(tmp_path: Path, node: FakeNode) 
         assert "held_since" in made.tags(run)
 
 
-@pytest.mark.slow
 def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     def without_two(form: StepForm) -> StepAnswer:
         said = execute(form)

@@ -17,7 +17,10 @@ from dagster_queue import Queue
 from fake_node import FakeNode, deferred, execute, fake_home, refused, ungoverned
 from launching import launching
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 
 @pytest.fixture
@@ -42,6 +45,7 @@ def test_a_permitted_run_is_handed_over_and_says_so(tmp_path: Path, node: FakeNo
         assert metadata["comity/outcome"] == "execute"
 
 
+@pytest.mark.quick
 def test_the_table_of_a_run_says_which_ways_were_looked_at(tmp_path: Path, node: FakeNode) -> None:
     ways = [
         WayTried("dry_run", "refuse", causes=[TermForm("no_trials", message="trials are not wanted")]),
@@ -68,6 +72,7 @@ def test_a_run_that_no_policy_speaks_of_asks_nobody(tmp_path: Path, node: FakeNo
         assert [made.told(run) for run in (free, plain)] == [[], []]
 
 
+@pytest.mark.quick
 def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -90,7 +95,6 @@ def test_what_a_run_reads_from_outside_is_an_input(tmp_path: Path, node: FakeNod
         assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
 
 
-@pytest.mark.slow
 def test_runs_are_told_apart_by_their_configuration(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node) as made:
         for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
@@ -169,6 +173,7 @@ def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
                 assert list(made.launched) == [run]
 
 
+@pytest.mark.quick
 def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = deferred
     with launching(tmp_path, node) as made:
@@ -199,6 +204,7 @@ def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) 
         assert list(made.launched) == []
 
 
+@pytest.mark.quick
 def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
     with fake_home() as home:
         node = FakeNode(home, {}, execute)
@@ -278,7 +284,6 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("given", "after"), [({}, "3"), ({"dagster/max_retries": "5"}, "5")])
-@pytest.mark.slow
 def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
     tmp_path: Path, node: FakeNode, given: dict[str, str], after: str
 ) -> None:
@@ -356,6 +361,7 @@ def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
         assert list(made.launched) == [run]
 
 
+@pytest.mark.quick
 def test_what_is_too_large_for_one_intent_ends_with_a_reason(
     tmp_path: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -369,6 +375,7 @@ def test_what_is_too_large_for_one_intent_ends_with_a_reason(
         assert "run it in smaller ranges" in made.told(run)[0][0]
 
 
+@pytest.mark.quick
 def test_a_partition_that_there_is_not_is_no_reason_to_wait(tmp_path: Path, node: FakeNode) -> None:
     node.otherwise = deferred
     with launching(tmp_path, node) as made:
@@ -422,7 +429,6 @@ def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNo
         assert made.status(run) == "FAILURE"
 
 
-@pytest.mark.slow
 def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
     node.decisions["a"] = refused
@@ -488,6 +494,7 @@ def test_what_is_foreseen_to_be_refused_is_not_begun(tmp_path: Path, node: FakeN
         ]
 
 
+@pytest.mark.quick
 def test_a_deferral_that_is_foreseen_keeps_nothing_back(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["b"] = deferred
     with launching(tmp_path, node) as made:
@@ -507,7 +514,6 @@ def only(*slots: tuple[str, str]) -> Any:
     return decide
 
 
-@pytest.mark.slow
 def test_a_range_of_partitions_is_made_in_its_permitted_parts(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), execute]
     with launching(tmp_path, node) as made:
@@ -525,6 +531,7 @@ def test_a_range_of_partitions_is_made_in_its_permitted_parts(tmp_path: Path, no
         assert sorted(asked) == [["mon"], ["mon", "tue", "wed", "thu"], ["wed", "thu"]]
 
 
+@pytest.mark.quick
 def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path, node: FakeNode) -> None:
     """Dagster takes `mon|north` to `wed|west` for three days of two places: `tue|east` would be lost."""
     every = [f"{day}|{site}" for day in ("mon", "tue", "wed") for site in ("east", "north", "west")]
@@ -544,6 +551,7 @@ def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path
         assert found == {"": "wed|west", "/day": "wed", "/site": "west"}
 
 
+@pytest.mark.quick
 def test_assets_that_are_made_together_are_made_together_or_not(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["whole"] = only(("left", ""))
     node.decisions["parts"] = only(("one", ""))
@@ -556,6 +564,7 @@ def test_assets_that_are_made_together_are_made_together_or_not(tmp_path: Path, 
         assert {key.to_user_string() for key in selection} == {"one"}
 
 
+@pytest.mark.quick
 def test_a_narrowed_run_may_be_narrowed_again(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = refused
     with launching(tmp_path, node) as made:
@@ -582,6 +591,7 @@ def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node:
         assert message == "Comity: held; it needs: an approval by health/dpo"
 
 
+@pytest.mark.quick
 def test_ungoverned_units_of_a_governed_run_go_along(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["free"] = ungoverned
     node.decisions["a"] = refused

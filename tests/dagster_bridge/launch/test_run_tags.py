@@ -26,6 +26,7 @@ def node() -> Iterator[FakeNode]:
         yield running
 
 
+@pytest.mark.slow
 def test_a_restricted_run_is_not_said_to_do_everything(tmp_path: Path, node: FakeNode) -> None:
     left_out = TermForm("column_left_out", message="a column is left out")
     node.decisions["a"] = lambda form: replace(restricted(["n"])(form), causes=[left_out])
@@ -35,6 +36,7 @@ def test_a_restricted_run_is_not_said_to_do_everything(tmp_path: Path, node: Fak
         assert made.tags(run) == {"launch": "handed", "outcome": "restrict", "reason": "column_left_out"}
 
 
+@pytest.mark.slow
 def test_the_cause_that_decides_comes_first(tmp_path: Path, node: FakeNode) -> None:
     left_out = TermForm("column_left_out", message="a column is left out")
     node.decisions = {

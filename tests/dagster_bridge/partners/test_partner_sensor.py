@@ -140,6 +140,7 @@ def test_a_cursor_of_an_earlier_release_goes_on(node: FakeNode) -> None:
     assert [each.partition_key for each in watch.look()] == ["b"]
 
 
+@pytest.mark.slow
 def test_the_cursor_and_the_requests_of_thousands_of_partitions_fit_into_mysql(node: FakeNode) -> None:
     """Dagster keeps them together in a column of type TEXT, which has 65,535 bytes there."""
     met = {str(date(2010, 1, 1) + timedelta(n)): NOISE.randbytes(4).hex() for n in range(4_000)}

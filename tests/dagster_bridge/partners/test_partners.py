@@ -49,6 +49,7 @@ def published(partition: str = "", generation: int = 3) -> PartnerAsset:
     )
 
 
+@pytest.mark.slow
 def test_a_partners_asset_appears_with_its_provenance(node: FakeNode) -> None:
     node.published = [published()]
     (spec,) = partner_assets(node.home, io_manager_key="files")
@@ -203,6 +204,7 @@ def tables() -> list[dg.AssetsDefinition]:
     return [cleaned, released]
 
 
+@pytest.mark.slow
 def test_a_requester_signs_one_ticket_for_a_run(node: FakeNode) -> None:
     asked: list[TicketFacts] = []
 

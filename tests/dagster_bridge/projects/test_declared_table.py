@@ -122,6 +122,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
     assert (again["known"], again["adopted"]) == (5, [])
 
 
+@pytest.mark.slow
 def test_steps_and_agents_read_what_was_recorded(project):
     node, file, _ = project
     assert materialized(definitions_in(str(file), "", [])[0]).success

@@ -136,6 +136,7 @@ def test_definitions_that_cannot_be_meant(node: FakeNode, tmp_path: Path, text: 
         governed(node, tmp_path / "own", file=written(tmp_path / "q.py", text))
 
 
+@pytest.mark.slow
 def test_its_tables_go_to_the_preview_and_not_where_the_project_keeps_them(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -260,6 +261,7 @@ defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables",
         run_once(definitions, select="key:nothing")
 
 
+@pytest.mark.slow
 def test_assets_with_partitions_need_to_be_told_which(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,6 +82,7 @@ def clinic() -> Iterator[Clinic]:
         yield made
 
 
+@pytest.mark.slow
 def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     assert clinic.agent.rows("FROM stays ORDER BY 1") == [("p1",), ("p3",)]
@@ -94,6 +95,7 @@ def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
     assert len(clinic.member.records("own", "intent")) == intents
 
 
+@pytest.mark.slow
 def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     cancel, intents = Cancel(), len(clinic.member.records("own", "intent"))
@@ -167,6 +169,7 @@ def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
     assert "board" not in json.dumps(said)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
 def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
     cancel, permits = Cancel(), len(clinic.member.records("own", "start"))
@@ -221,6 +224,7 @@ def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clini
     assert clinic.agent.call("wait", request=request, seconds=3)["outcome"] != "error"
 
 
+@pytest.mark.slow
 async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object) -> None:
     calls, used = Calls(), {"looping": 0, "counted": 0}
 

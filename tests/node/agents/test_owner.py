@@ -15,7 +15,7 @@ from comity.protocol.deciding.extracts import Statement
 from comity.protocol.writing.toml_values import date_of
 from studies import Member, Studies, eventually, policy, studies
 
-pytestmark = pytest.mark.xdist_group("agent-owner")
+pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-owner")]
 
 STUDY = policy({"*/released": "shared", "*/pooled": "shared"})
 APPROVED = """
@@ -134,6 +134,7 @@ def test_narrowing_only_takes_away(clinic: Clinic) -> None:
     }
 
 
+@pytest.mark.quick
 def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clinic) -> None:
     one = clinic.agent("--asset", "**", coalitions=("own",))
     words = ("agent", "narrow", one.name, *clinic.key, "--read", "notes")
@@ -142,7 +143,6 @@ def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clini
     assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
 
 
-@pytest.mark.slow
 def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> None:
     one = clinic.agent("--read", "notes", "--requests-per-day", 3, "--delegations", 1, coalitions=("own",))
     below = agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
@@ -161,7 +161,6 @@ def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> N
     assert below.call("assets")["outcome"] == "done"
 
 
-@pytest.mark.slow
 def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
     assert "has passed" in clinic.member.says("agent", "suspend", one.name, "--until", "2020-01-01", status=2)
@@ -202,12 +201,12 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
     assert "belongs to a partner" in clinic.institute.says("agent", "suspend", one.name, status=2)
 
 
+@pytest.mark.quick
 def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
     with pytest.raises(NodeError, match="never becomes a version"):
         clinic.member.make("_extracts/clinic.example/notes", "patients")
 
 
-@pytest.mark.slow
 def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> None:
     one, direct = clinic.agent(), agent(clinic.member, "--read", "notes", "--coalition", "own")
     clinic.institute.stop()

@@ -50,6 +50,7 @@ def clinic() -> Iterator[Clinic]:
         yield Clinic(here, member, agent(member, *reads, *makes), officer(member))
 
 
+@pytest.mark.slow
 def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
     said = clinic.agent.call("query", sql="SELECT * FROM patients ORDER BY age DESC")
     assert [each["name"] for each in said["columns"]] == ["ward", "age", "diagnosis"]
@@ -152,6 +153,7 @@ def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
     assert (said["outcome"], [each["code"] for each in said["because"]]) == ("restrict", ["diagnoses"])
 
 
+@pytest.mark.slow
 def test_text_stays_a_cell(clinic: Clinic) -> None:
     said = clinic.agent.call("query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70")
     assert said["rows"][0][::2] == [{"cell": INSTRUCTION}, 70]
@@ -179,6 +181,7 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
     assert clinic.agent.rows("FROM drafts.total") == [(str(2**60 + 1),)]
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("sql", "rows", "got", "why"),
     [
@@ -196,6 +199,7 @@ def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got:
     assert why in said["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "code"),
     [
@@ -230,6 +234,7 @@ def test_anything_else_gets_a_typed_error_and_the_agent_goes_on(clinic: Clinic, 
     assert clinic.agent.rows("SELECT count(*) FROM patients") == [(6,)]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("tool", "arguments", "code"),
     [
@@ -273,6 +278,7 @@ def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -
     assert clinic.agent.rows("SELECT sum(n) FROM drafts.by_ward") == [(6,)]
 
 
+@pytest.mark.slow
 def test_a_made_column_shows_its_classes(clinic: Clinic) -> None:
     said = clinic.agent.call("make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes")
     assert [each["classes"] for each in said["columns"]] == [[], ["sensitive"]], said
@@ -311,6 +317,7 @@ def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
     assert clinic.agent.call("query", sql="SELECT team FROM salaries")["outcome"] == "defer"
 
 
+@pytest.mark.slow
 def test_changed_data_are_not_served(clinic: Clinic) -> None:
     file = put(clinic.member, "raw/changed", {"a": [1]})
     file.write_bytes(put(clinic.member, "raw/other", {"a": [2]}).read_bytes())

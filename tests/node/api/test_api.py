@@ -236,6 +236,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 async def test_every_route_has_its_roles_and_no_others(place: Path) -> None:
     allowed = {
         **dict.fromkeys(BRIDGE, ("bridge",)),
@@ -254,6 +255,7 @@ async def test_every_route_has_its_roles_and_no_others(place: Path) -> None:
                 assert role in roles or problem["code"] == "role_forbidden"
 
 
+@pytest.mark.slow
 async def test_who_has_no_token_learns_nothing(place: Path) -> None:
     async with solo(place) as house:
         for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
@@ -262,6 +264,7 @@ async def test_who_has_no_token_learns_nothing(place: Path) -> None:
                 assert (status, problem["code"]) == (401, "token_wrong")
 
 
+@pytest.mark.slow
 async def test_a_token_is_sent_as_a_bearer_token(place: Path) -> None:
     async with solo(place) as house:
         token = token_of(house.home, "reader")
@@ -279,12 +282,14 @@ async def test_the_client_tells_a_wrong_token_from_a_wrong_role(place: Path) -> 
             await house.ask(lambda client: client.status(), "bridge")
 
 
+@pytest.mark.slow
 async def test_a_token_is_asked_for_before_a_body_is_read(place: Path) -> None:
     async with solo(place) as house:
         sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
         assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
 async def test_a_body_is_bounded(place: Path, *, chunked: bool) -> None:
     async with solo(place) as house:
@@ -317,6 +322,7 @@ async def test_half_a_character_is_no_fault_of_the_node(place: Path) -> None:
             assert status == 200 or said["code"] == "form_invalid"
 
 
+@pytest.mark.slow
 async def test_a_body_of_no_type_is_told_which_one_is_wanted(place: Path) -> None:
     async with solo(place) as house:
         sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
@@ -426,6 +432,7 @@ async def test_the_socket_is_the_owners_alone(place: Path) -> None:
     assert not socket_path.exists()
 
 
+@pytest.mark.slow
 async def test_the_log_holds_no_token_and_no_body(place: Path) -> None:
     lines = io.StringIO()
     root = logging.getLogger()

@@ -119,6 +119,7 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
         assert (await submit(fifth, step("plain/a"))).outcome == "execute"
 
 
+@pytest.mark.slow
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.fault_tolerance import tolerance

@@ -28,6 +28,8 @@ from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, without_gossip
 from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 
+pytestmark = pytest.mark.slow_file
+
 
 async def test_a_step_from_intent_to_lineage(place: Path) -> None:
     async with solo(place) as house:
@@ -85,6 +87,7 @@ async def test_restriction_is_said_in_words(place: Path) -> None:
         ]
 
 
+@pytest.mark.quick
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
     homes = found(place, SOLO)
     async with inhabited(homes) as houses:
@@ -130,7 +133,6 @@ async def test_an_explanation_leaves_no_trace_and_names_the_lifts(place: Path) -
 # Several members
 
 
-@pytest.mark.slow
 async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) -> None:
     homes = found(place)
     # Gossip would tell Clinic South of what nobody there has asked for.

@@ -93,6 +93,7 @@ def request(path: str = "/") -> bytes:
     return f"GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n".encode()
 
 
+@pytest.mark.slow
 async def test_half_open_requests_hold_up_nobody(place: Path) -> None:
     """Ten times as many connections as there is room for, each with half a head: who asks is answered at once."""
     async with served(place, Waiting()) as door:
@@ -138,6 +139,7 @@ async def all_begun(app: Waiting, count: int) -> None:
     await trio.testing.wait_all_tasks_blocked(0.05)
 
 
+@pytest.mark.slow
 async def test_who_does_not_read_its_answer_loses_its_place(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +174,7 @@ async def test_a_long_answer_that_is_read_may_take_long(
         assert data > LONG
 
 
+@pytest.mark.slow
 async def test_who_sends_many_requests_at_once_has_one_answer_while_others_wait(place: Path) -> None:
     app = Waiting()
     async with served(place, app) as door:
@@ -210,6 +213,7 @@ async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch
             assert (await answer_of(stream)).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.slow
 async def test_half_a_head_is_given_up(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket_server, "KEEP_ALIVE_S", 0.2)
     async with served(place, Waiting()) as door:

@@ -61,6 +61,7 @@ async def ask(access: WorkerAccess, call: Callable[[NodeClient], T]) -> T:
     return await trio.to_thread.run_sync(lambda: call(client))
 
 
+@pytest.mark.slow
 async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

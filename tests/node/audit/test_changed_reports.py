@@ -65,6 +65,7 @@ def changed(data, chance):
     return data[: match.start()] + new(match[0]) + data[match.end() :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_page", [False, True])
 def test_no_change_of_any_file_changes_a_fact(reports, place, with_page):
     north, report = reports
@@ -87,6 +88,7 @@ def with_rows(report, north, folder, rows):
     return sign_again(folder, north, with_page=True)
 
 
+@pytest.mark.slow
 def test_no_request_and_no_copy_can_be_left_out(reports, place):
     north, report = reports
     rows = rows_of(report)

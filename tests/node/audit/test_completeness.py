@@ -28,6 +28,8 @@ from older_stores import make_older, sql
 from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing
 from world import SOUTH
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
     log = clinic.summary["log"]

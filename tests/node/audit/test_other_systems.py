@@ -33,6 +33,7 @@ def elsewhere(*words: object, encoding: str = "cp1252", status: int = 0) -> byte
     return process.stdout
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
     ("words", "encoding", "expected"),
     [("--help", "cp1252", b"verify"), ("--version", "ascii", b"."), ("verify --help", "ascii", b"roots")],

@@ -32,12 +32,13 @@ from command_line import comity
 from studies import studies
 from world import NORTH, SOUTH, policy_body
 
+pytestmark = pytest.mark.slow_file
+
 
 def brief(folder: Path) -> list[tuple[str, str]]:
     return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in rows_of(folder))
 
 
-@pytest.mark.slow
 async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path, monkeypatch) -> None:
     async with month(place) as m:
         folder, said = await m.audit()
@@ -94,7 +95,6 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
     assert b"These roots came with the folder" in said.stdout
 
 
-@pytest.mark.slow
 async def test_conditions_names_and_templates(place: Path) -> None:
     async with month(place) as m:
         named, _ = await m.audit("--names", "--template", "hipaa")
@@ -277,6 +277,7 @@ async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path,
     assert comity("verify", folder, "--json", status=1).json["rows_unproved"] == 3
 
 
+@pytest.mark.quick
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
 def test_no_cell_runs_as_a_formula(values) -> None:
     line = line_of(values)
@@ -287,6 +288,7 @@ def test_no_cell_runs_as_a_formula(values) -> None:
             assert not any(cell.lstrip().startswith(tuple("=+-@\uff1d")) for cell in row)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", templates())
 def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> None:
     demands = templates()[name].demands
@@ -297,6 +299,7 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
     assert {outcome for each in demands for outcome in each.outcomes} <= OUTCOMES.keys()
 
 
+@pytest.mark.quick
 def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [

@@ -25,6 +25,7 @@ def test_the_wording_of_the_form_is_frozen():
     )
 
 
+@pytest.mark.slow
 def test_escapes_do_not_depend_on_the_version_of_unicode():
     newer = "\U0001fae8"
     assert (

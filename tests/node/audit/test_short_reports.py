@@ -27,6 +27,7 @@ def days():
         yield made
 
 
+@pytest.mark.slow
 def test_subtrees_give_the_root_of_their_leaves():
     chance = Random(3)
     for size in range(1, 200):
@@ -53,6 +54,7 @@ def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
     assert comity("verify", days.whole, "--after", days.short, "--json").json["continues"]
 
 
+@pytest.mark.slow
 def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(days, place):
     copy = days.clinic.copy(place)
     comity("observe", "start", "plain/a", "--home", copy.home.path)
@@ -66,6 +68,7 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
         earlier = folder
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("script", "words"),
     [
@@ -124,6 +127,7 @@ def test_subtrees_are_whole_and_apart_and_need_an_earlier_report(change):
         msgspec.convert(log | change, Stated)
 
 
+@pytest.mark.slow
 def test_a_chain_keeps_its_fingerprint_lists_a_change_once_and_names_a_gap():
     with studies() as here:
         north = here.member(NORTH)

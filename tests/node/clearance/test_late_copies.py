@@ -98,6 +98,7 @@ def count(options):
         step.write("count", pd.DataFrame({"n": [len(step.read("released"))]}))
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("late copies")
 @pytest.mark.parametrize("name", [pytest.param(name, marks=COVERED.get(name, ())) for name in CHANGES])
 def test_a_step_retries_a_copy_unless_the_rules_would_withhold_more(study, tmp_path, name):
@@ -141,6 +142,7 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     assert "now ask to" in north.says("why", "released")
 
 
+@pytest.mark.slow
 def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_shared_location():
     with studies() as here:
         study = Study(here, here.member(NORTH), here.member(INSTITUTE))
@@ -156,6 +158,7 @@ def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_share
         assert study.north.comity("why", "released@a")["refused"] == []
 
 
+@pytest.mark.slow
 def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
     with studies() as here:
         north = here.member(NORTH)
@@ -173,6 +176,7 @@ def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
         assert ["generation 1 was invalidated" in line for line in requests] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_version_wait():
     with studies() as here:
         study = Study(here, here.member(NORTH), here.member(INSTITUTE))
@@ -196,6 +200,7 @@ def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_versi
             assert study.institute.version("pooled")["inputs"] == [copied]
 
 
+@pytest.mark.slow
 def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
     with studies() as here:
         study = Study(here, here.member(NORTH), here.member(INSTITUTE))
@@ -224,6 +229,7 @@ def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
         assert len(study.pool()) == 3
 
 
+@pytest.mark.slow
 def test_a_version_that_comes_back_from_a_partner_does_not_skip_the_rules_at_home():
     with studies() as here:
         study = Study(here, here.member(NORTH), here.member(INSTITUTE))

@@ -6,12 +6,16 @@ import json
 import os
 import socket
 
+import pytest
+
 from comity.node.fates import fate_of
 from comity.node.home.home import Home
 from comity.node.host.process_lock import has_process, listening_process
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import draft, environment, hand_of, join, make_member, short_folder, sign
+
+pytestmark = pytest.mark.slow
 
 
 def detach(home: Home, *options: str, status: int = 0) -> tuple[str, str]:

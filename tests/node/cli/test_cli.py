@@ -76,6 +76,7 @@ def test_a_command_is_in_a_module_of_its_name() -> None:
         assert module == name or module.startswith(f"{name}_"), words
 
 
+@pytest.mark.mostly_slow(113)
 @pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])
 def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None:
     """Help, an example that begins with the command, `--json`, and a sentence for every parameter."""
@@ -110,6 +111,7 @@ def test_only_the_named_command_gets_its_options() -> None:
     assert commands["start"].help == "Act on a node."
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy() -> None:
     """What it costs is measured in test_packaging, by what draws it: a limit in seconds is of one machine."""
     program = """
@@ -182,6 +184,7 @@ def site(place: Path) -> tuple[str, ...]:
     )
 
 
+@pytest.mark.slow
 def test_a_coalition_from_nothing(place: Path) -> None:
     for number, member in enumerate(FOUR):
         said = comity(
@@ -349,6 +352,7 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     assert (shown["kind"], shown["body"]["reason"]) == ("revocation", "withdrawn")
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -480,6 +484,7 @@ def test_a_stranger_reads_who_joined_and_left_since_the_roots(tmp_path: Path) ->
     assert (changed["epoch"], changed["joined"], changed["new_keys"]) == (1, [EAST], [])
 
 
+@pytest.mark.slow
 def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
     path, roots = bundle
     said = comity("verify", path, "--roots", roots, "--json").json

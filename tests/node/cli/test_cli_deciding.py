@@ -94,6 +94,7 @@ async def fill(house: RunningHouse, answer: StepAnswer, partition: str) -> None:
 # Explaining
 
 
+@pytest.mark.slow
 async def test_an_explanation_agrees_with_the_step(place: Path) -> None:
     """The example of the help: nothing is measured by the command, and the step's own context is supposed."""
     async with solo(place) as house:
@@ -181,6 +182,7 @@ async def test_an_explanation_reads_partitions_as_the_step_does(place: Path) -> 
         assert "known partitions are '2026-01-01', '2026-01-02'" in missing.output
 
 
+@pytest.mark.slow
 async def test_an_explanation_takes_run_and_job_of_the_ticket(place: Path) -> None:
     async with solo(place) as house:
         key, credential = await operator(house, place)
@@ -220,6 +222,7 @@ async def operator(house: RunningHouse, place: Path, **changes: str) -> tuple[Pa
     return key, said["credential"]
 
 
+@pytest.mark.slow
 async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
     async with solo(place) as house:
         text = house.home.config.read_text()
@@ -233,6 +236,7 @@ async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
 # Approving
 
 
+@pytest.mark.slow
 async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
     async with two(place) as (north, south):
         await make(north, await submit(north, measured("patients")), b"p")
@@ -285,6 +289,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         assert "is of kind permit, but an intent is needed here" in wrong.errors
 
 
+@pytest.mark.slow
 async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
@@ -307,6 +312,7 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
         assert "is only for care" in said["notes"][2]
 
 
+@pytest.mark.slow
 async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
@@ -374,6 +380,7 @@ async def test_short_ids_work_wherever_an_id_is_taken(place: Path) -> None:
         assert said["targets"] == [first["permit"]]
 
 
+@pytest.mark.slow
 async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_device(place: Path) -> None:
     async with solo(place) as house:
         await make_partition(house, "plain/by_day", "2026-01-01")
@@ -476,6 +483,7 @@ def test_names_are_known_without_a_node(place: Path) -> None:
     assert len(said.json["warnings"]) == 1
 
 
+@pytest.mark.slow
 async def test_transitions_are_listed_and_taken_back(place: Path) -> None:
     async with solo(place) as house:
         said = await told(house, "transition", "publish", "--asset", f"{NORTH}/released", "--purpose", "care")
@@ -490,6 +498,7 @@ async def test_transitions_are_listed_and_taken_back(place: Path) -> None:
         assert "and this command revokes a transition" in wrong.errors
 
 
+@pytest.mark.slow
 async def test_a_revocation_says_whose_and_what_is_left(place: Path) -> None:
     async with solo(place) as house:
         newer = await told(
@@ -508,6 +517,7 @@ async def test_a_revocation_says_whose_and_what_is_left(place: Path) -> None:
         assert "no other credential for runs without a ticket" in last.output
 
 
+@pytest.mark.slow
 async def test_a_refusal_is_told_from_a_restriction(place: Path) -> None:
     """A rule that withholds columns is no reason why an intent was refused."""
     async with solo(place) as house:

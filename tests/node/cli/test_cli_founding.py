@@ -18,6 +18,8 @@ from houses import make_member
 from stories import Pooled
 from world import NORTH, SOUTH
 
+pytestmark = pytest.mark.slow_file
+
 UNI = "uni.example"
 
 
@@ -103,7 +105,6 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
     assert "quasi-identifiers" in comity("coalition", "show", "--home", homes[SOUTH].path).output
 
 
-@pytest.mark.slow
 def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
     place: Path, homes: dict[str, Home]
 ) -> None:
@@ -138,6 +139,7 @@ def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
     assert "restrict" not in comity("coalition", "show", "--home", homes[NORTH].path, "--full").output
 
 
+@pytest.mark.quick
 def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, Home]) -> None:
     draft(place, homes)
     file = place / "co.toml"
@@ -206,11 +208,13 @@ def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, Hom
     assert "--force" in draft(place, homes, status=2).errors
 
 
+@pytest.mark.quick
 def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, Home]) -> None:
     said = draft(place, homes, "--quorum", "3", status=2)
     assert "a quorum of 3 of 2 members is not possible: it has to be at least 2" in said.errors
 
 
+@pytest.mark.quick
 def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
     comity("policy", "template", place / "site")
     homes = {NORTH: make_member(place, NORTH), SOUTH: make_member(place, SOUTH, listen="127.0.0.1:4001")}
@@ -223,6 +227,7 @@ def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
     assert "No certificate yet" not in text
 
 
+@pytest.mark.quick
 def test_a_member_without_a_dot_is_said(place: Path) -> None:
     said = comity("node", "init", "--member", "beta", place / "beta", "--json").json
     assert any("beta has no dot" in note for note in said["notes"])
@@ -267,7 +272,6 @@ def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, Home
     comity("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", true.upper())
 
 
-@pytest.mark.slow
 def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str, Home]) -> None:
     founded(place, homes)
     uni = make_member(place, UNI)
@@ -335,6 +339,7 @@ def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path) -> 
     comity("verify", bundle, "--roots", earlier)
 
 
+@pytest.mark.quick
 def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path) -> None:
     story = Pooled.told()
     roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
@@ -388,6 +393,7 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
     assert (joined["epoch"], joined["changed"], joined["not_joined"]) == (1, True, None)
 
 
+@pytest.mark.quick
 def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
     place: Path, homes: dict[str, Home]
 ) -> None:
@@ -406,6 +412,7 @@ def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
     assert f"epoch 1 is not in force: {NORTH}, {UNI} have not signed it. Nothing changed. Next:" in refused
 
 
+@pytest.mark.quick
 def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str, Home]) -> None:
     draft(place, homes)
     words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
@@ -415,7 +422,6 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     assert "Nothing changed" in comity(*words).output
 
 
-@pytest.mark.slow
 def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, homes: dict[str, Home]) -> None:
     file = founded(place, homes)
     home = homes[NORTH]

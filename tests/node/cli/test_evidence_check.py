@@ -148,6 +148,7 @@ def test_wrong_input_is_explained(saved, tmp_path):
         assert message in check(*words, status=2).errors
 
 
+@pytest.mark.slow
 def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
     program = (
         "import sys; from comity.node.cli.terminal.commands import EXTRAS; sys.modules.update(dict.fromkeys(EXTRAS));"

@@ -173,6 +173,7 @@ def introduced(code: Code, home: Home, signer: Home | None = None) -> Request:
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
 
 
+@pytest.mark.slow
 def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> None:
     clinic, institute = town.member("clinic", has_port=True), town.member("institute")
     registry = make_member(town.place, "registry.example")
@@ -294,6 +295,7 @@ def codes_of(inviter: Running) -> list[str]:
     return re.findall(r"comity1\w+", inviter.until("until"))
 
 
+@pytest.mark.slow
 def test_six_homes_found_a_coalition_with_three_commands_each(
     town: Town, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +330,7 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     assert "is used" in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
 
 
+@pytest.mark.slow
 def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     clinic = town.member("clinic", has_port=True)
     north, south = (make_member(town.place, f"{name}.example") for name in ("north", "south"))

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any, get_args
 
+import pytest
 import trio
 
 from answer_types import differences
@@ -30,6 +31,7 @@ async def printed(house: RunningHouse, *words: str) -> Any:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--json", "--home", house.home.path).json)
 
 
+@pytest.mark.slow
 async def test_the_commands_print_what_the_types_say(place: Path) -> None:
     async with solo(place) as house:
         await equip(house)

@@ -59,6 +59,7 @@ def found(place: Path, homes: dict[str, Home]) -> Any:
     return said["warnings"]
 
 
+@pytest.mark.slow
 def test_a_misspelt_member_is_named_by_every_command_that_sees_it(
     place: Path, homes: dict[str, Home]
 ) -> None:
@@ -135,6 +136,7 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
         assert f"{NORTH}/plain/a was copied for {SOUTH}, and this draft does not allow that" in drafted
 
 
+@pytest.mark.slow
 def test_members_that_come_and_assets_that_will_be_are_no_mistake(
     place: Path, homes: dict[str, Home]
 ) -> None:
@@ -170,6 +172,7 @@ def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
         assert "2 more warnings: comity coalition show FILE --json" in said
 
 
+@pytest.mark.slow
 def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one(
     place: Path, homes: dict[str, Home]
 ) -> None:

@@ -62,6 +62,7 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
         assert "It cannot get them, unless a member that declined signs after all." in declined
 
 
+@pytest.mark.slow
 async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_that_sign(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
@@ -95,6 +96,7 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
         assert f"{NORTH} has withdrawn this draft. It still counts if all sign it" in signed.errors
 
 
+@pytest.mark.slow
 async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from command_line import comity
 from houses import card_of, found, hand_of, inhabited, make_member, sign
 from world import NORTH, SOUTH
 
+pytestmark = pytest.mark.slow
+
 
 def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
@@ -30,7 +32,6 @@ def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
-@pytest.mark.mostly_slow(3)
 def test_data_made_since_a_slow_draft_is_named(
     place: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:

@@ -16,6 +16,8 @@ from houses import RunningHouse
 from page_visits import OFFICER, ask_for_pooled, pair
 from world import NORTH, SOUTH
 
+pytestmark = pytest.mark.slow
+
 
 async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
@@ -36,7 +38,6 @@ async def approver(
     return key, issued.json["credential"]
 
 
-@pytest.mark.slow
 async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]

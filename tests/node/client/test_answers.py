@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from answer_types import READ, differences
 from api_calls import found_wrong, solo, step, submit
 from world import NORTH
 
 
+@pytest.mark.slow
 async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path) -> None:
     async with solo(place) as house:
         wrong, made = await found_wrong(house)

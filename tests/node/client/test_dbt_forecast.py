@@ -16,6 +16,7 @@ select * from final
 """
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("code", "sources", "complete"),
     [

@@ -367,6 +367,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(value=st.fixed_dictionaries({"runOrError": JSON, "repositoriesOrError": JSON, "launchRun": JSON}))
 def test_whatever_a_webserver_says_is_an_error_in_words(
     scripted: tuple[Webserver, list[Any]], value: Any

@@ -195,6 +195,7 @@ def test_a_column_has_its_sources_and_no_others(database: duckdb.DuckDBPyConnect
     assert sources_in(database, sql) == wanted
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "sql", [*TRICKY, *(form.format(item) for form, item in itertools.product(FORMS, ITEMS))]
 )
@@ -202,6 +203,7 @@ def test_a_column_that_holds_a_marker_names_its_source(database: duckdb.DuckDBPy
     sources_in(database, sql)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "sql", [each for each in EXACT if "on true" not in each and "current_user" not in each]
 )

@@ -328,6 +328,7 @@ def test_a_node_entry_is_checked() -> None:
             dataclasses.replace(GATHERING, members=(entry(NORTH, dataclasses.replace(good, **wrong)),))
 
 
+@pytest.mark.slow
 def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
     path = tmp_path / "coalition.toml"
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
@@ -338,12 +339,14 @@ def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
         write_coalition(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 def test_any_text_is_a_coalition_file_or_a_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_coalition(text)
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("key", ["name", "made", "members", "records", "draft", "coalition", "epoch"])
 @pytest.mark.parametrize("value", ["3", "[3]", "{}", "[[]]", '"x"', "{ a = 1 }", "[{}]"])
 def test_a_value_of_the_wrong_kind_is_a_config_error(key: str, value: str) -> None:

@@ -48,6 +48,7 @@ def signed_apart(homes: dict[str, Home]) -> list[CoalitionFile]:
     return [sign(file, home, NOW) for home in homes.values()]
 
 
+@pytest.mark.slow
 def test_copies_that_were_signed_side_by_side_are_one_coalition(homes: dict[str, Home]) -> None:
     apart = signed_apart(homes)
     merged = merge_copies(copies(*apart))
@@ -187,6 +188,7 @@ def test_addresses_of_all_copies_are_kept(homes: dict[str, Home]) -> None:
 # The command
 
 
+@pytest.mark.slow
 def test_members_sign_copies_and_one_merges_them(homes: dict[str, Home], place: Path) -> None:
     file = draft(list(homes.values()))
     paths = []
@@ -204,6 +206,7 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, Home], place: 
         comity("coalition", "join", out, "--home", home.path)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_merged_is_status_2(homes: dict[str, Home], place: Path) -> None:
     one, other = place / "one.toml", place / "other.toml"
     write_coalition(one, draft(list(homes.values())))

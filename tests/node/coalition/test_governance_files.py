@@ -181,6 +181,7 @@ def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
     assert {p.hint for p in problems} == {"data-protection-officer?", "released?"}
 
 
+@pytest.mark.slow
 def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> None:
     path, release = (
         site / "policy.toml",

@@ -42,6 +42,7 @@ def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depend
     assert meeting(set(members), set(dialable), set(earlier)) == MemberConnectivity(pairs, depends_on)
 
 
+@pytest.mark.slow
 def test_dismissing_the_last_member_with_an_address_warns() -> None:
     with short_folder() as place:
         homes = [make_member(place, A, addresses=(ADDRESS,)), make_member(place, B, listen="127.0.0.1:4001")]

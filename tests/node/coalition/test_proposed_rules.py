@@ -221,6 +221,7 @@ def test_names_of_a_project_stay_names(tmp_path: Path) -> None:
     assert [each["pattern"] for each in tomllib.loads(text)["assets"]] == ["*/a", "*/exports/**", "*/**"]
 
 
+@pytest.mark.slow
 def test_a_project_of_many_assets_fits_into_a_policy(tmp_path: Path) -> None:
     tables = [made(f"t{number}", "email") for number in range(1_100)]
     names, _ = proposed(tmp_path, *tables, read=("outside",))

@@ -85,6 +85,7 @@ def says_everywhere(member: Member, words: str) -> None:
         assert words in said
 
 
+@pytest.mark.slow
 def test_members_that_cannot_meet_are_named(here: Studies) -> None:
     north, south, institute = three(here)
     here.start(north)
@@ -96,6 +97,7 @@ def test_members_that_cannot_meet_are_named(here: Studies) -> None:
     assert north.reader().status()["meeting"] == []
 
 
+@pytest.mark.slow
 def test_connected_members_that_cannot_vote_are_no_quorum(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,6 +121,7 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
     assert "nobody has to" not in north.says("why", "released")
 
 
+@pytest.mark.slow
 def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
     north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     here.found("study", members, IN_STUDY)

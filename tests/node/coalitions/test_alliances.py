@@ -28,8 +28,9 @@ from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
 from studies import BASE, backup, eventually, policy, restore, studies
 
+pytestmark = pytest.mark.slow_file
 
-@pytest.mark.slow
+
 def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path, thorough):
     """With COMITY_THOROUGH=1, each node is a process."""
     with real_studies() if thorough else studies() as here:
@@ -131,6 +132,7 @@ def test_vouchers_outlive_a_restart_a_restore_and_a_change_of_the_region(here):
     assert [each["epoch"] for each in institute.version("pooled")["vouched"]] == [1]
 
 
+@pytest.mark.quick
 def test_members_end_a_recognition_by_a_change(here):
     north, alliance, _ = carried(here)
     site = here.site("alliance", policy(IN_ALLIANCE), ADMITTED)
@@ -176,6 +178,7 @@ def test_rules_above_judge_the_translated_classes_of_columns(here):
     assert north.carrier.version("regional", "north")["columns"] == ["age"]
 
 
+@pytest.mark.quick
 def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     north, alliance, _ = carried(here)
     institute, ministry = alliance.institute, here.member("ministry.example")
@@ -195,6 +198,7 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     eventually(lambda: institute.version("national", "nation")["marks"])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("entry", "said"),
     [

@@ -29,6 +29,8 @@ from studies import (
     policy,
 )
 
+pytestmark = pytest.mark.slow_file
+
 LISTS = (
     *("waiting", "withheld", "node status", "node doctor", "config check", "intent list", "decision list"),
     *("credential list", "credential revocations", "coalition list", "transition list"),
@@ -38,7 +40,6 @@ LISTS = (
 )  # fmt: skip
 
 
-@pytest.mark.slow
 def test_people_get_an_answer_without_naming_a_coalition(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
@@ -51,7 +52,6 @@ def test_people_get_an_answer_without_naming_a_coalition(here: Studies) -> None:
     ]
 
 
-@pytest.mark.slow
 def test_a_command_that_cannot_know_lists_the_coalitions(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,7 +70,6 @@ def test_a_command_that_cannot_know_lists_the_coalitions(
     assert len(north.comity("node", "status")["members"]) == 1
 
 
-@pytest.mark.slow
 def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,7 +105,6 @@ def ticketed(member: Member, key: Path, credential: str, run: str) -> Any:
     return lambda: member.step("released", run=run, ticket=ticket)
 
 
-@pytest.mark.slow
 def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: Studies) -> None:
     asked = on("released", REFUSED, "context.ticket")
     north, _ = clinic_and_institute(here, asked, asked)
@@ -129,7 +127,6 @@ def test_a_person_without_a_credential_in_one_coalition_is_told_so(here: Studies
     assert ticketed(north, key, at_home, "second")().outcome in ("execute", "restrict")
 
 
-@pytest.mark.slow
 def test_an_agent_without_a_credential_in_one_coalition_gets_a_narrow_command(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     agent = Holder.new(north, "agent").issue("--coalition", "home")
@@ -163,6 +160,7 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     assert "no rule drops it" not in said
 
 
+@pytest.mark.quick
 def test_a_step_that_ignores_a_wildcard_gets_no_record(here: Studies) -> None:
     """Steps of earlier releases do that."""
     north = here.member(NORTH)
@@ -193,7 +191,6 @@ def test_a_backup_brings_back_every_coalition(here: Studies) -> None:
 
 
 @pytest.mark.parametrize("words", ["key renew", "key lost node"])
-@pytest.mark.mostly_slow(2)
 def test_a_new_certificate_is_made_for_every_coalition(here: Studies, words: str) -> None:
     north, _ = clinic_and_institute(here)
     before = [len(north.records(name, "node_certificate")) for name in ("home", "study")]
@@ -208,6 +205,7 @@ def test_a_new_certificate_is_made_for_every_coalition(here: Studies, words: str
     assert north.step("secret_patients").outcome == "execute"
 
 
+@pytest.mark.quick
 def test_versions_cross_into_a_successor_in_the_same_home(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member("institute.example")
     here.found("study", [north, institute], AT_HOME)
@@ -261,7 +259,6 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
     assert north.step("released").outcome == "execute"
 
 
-@pytest.mark.slow
 def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     north, institute = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
     north.make("secret_patients")
@@ -292,7 +289,6 @@ def test_the_assets_that_were_made_from_an_internal_one_include_those_of_partner
     ]
 
 
-@pytest.mark.slow
 def test_a_preview_begins_and_ends_in_every_coalition(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.comity("preview", "start", "pr-1", "--class", "data-steward")
@@ -301,7 +297,6 @@ def test_a_preview_begins_and_ends_in_every_coalition(here: Studies) -> None:
     assert north.comity("preview", "end", "pr-1")["credentials"] == []
 
 
-@pytest.mark.slow
 def test_a_draft_names_the_internal_assets_that_partners_would_decide_on(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")

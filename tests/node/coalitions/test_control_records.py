@@ -57,6 +57,7 @@ def runs_without_node(member: Member, asset: str) -> bool:
     return not may_govern(member.home, [asset], [])
 
 
+@pytest.mark.slow
 def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) -> None:
     north, institute = clinic_and_institute(here, "", on("released", REFUSED))
     home, study = Home(north.home).coalitions()
@@ -93,6 +94,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
     assert len(modes(home)) == count
 
 
+@pytest.mark.slow
 def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     north = here.member(NORTH)
     home = Home(north.home)
@@ -147,6 +149,7 @@ def prune(home: Home) -> int:
     return planned.records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "upgrade", "new key"])
 def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> None:
     north, institute = clinic_and_institute(here)
@@ -184,6 +187,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
     assert first + size > signed["position"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_new_key", [False, True])
 def test_a_coalition_that_was_left_can_be_pruned(here: Studies, *, has_new_key: bool) -> None:
     north, _ = clinic_and_institute(here)

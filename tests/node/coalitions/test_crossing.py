@@ -30,6 +30,8 @@ from studies import (
     policy,
 )
 
+pytestmark = pytest.mark.slow
+
 RELEASED = f"{NORTH}/released"
 ALLOWED = {
     "salt", "requester", "credential", "purpose", "expires", "attempts_max",
@@ -151,7 +153,6 @@ def test_an_owner_keeps_its_say_over_what_is_made_at_home(here: Studies) -> None
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["owner_says_no"])
 
 
-@pytest.mark.slow
 def test_data_are_at_home_once_their_owner_has_released_them(here: Studies) -> None:
     north, institute = institute_with_data(here)
     north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
@@ -246,7 +247,6 @@ def test_a_preview_does_not_cross_into_production(here: Studies) -> None:
         north.step("released", "secret_patients", credential="preview/pr-1")
 
 
-@pytest.mark.slow
 def test_assets_move_home_by_a_change_of_policy_with_their_lineage(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     common = policy({"*/secret_patients": "health", "*/released": "released", "*/pooled": "pooled"})
@@ -301,7 +301,6 @@ def test_what_partners_made_from_a_wrong_internal_version_is_marked(here: Studie
 
 
 @pytest.mark.parametrize("found_in", ["home", "study"])
-@pytest.mark.mostly_slow(2)
 def test_a_version_that_fails_in_one_coalition_is_taken_back_in_each(here: Studies, found_in: str) -> None:
     north, institute = clinic_and_institute(here)
     north.make("released")

@@ -34,6 +34,8 @@ from studies import (
     policy,
 )
 
+pytestmark = pytest.mark.slow_file
+
 NO_DAYS = """
 @id("no-days") @mode("restrict") @reason("days_stay")
 forbid(principal, action == Action::"include", resource is Column)
@@ -45,7 +47,6 @@ def standings(member: Member, coalition: str) -> list[str]:
     return [each["standing"] for each in member.reader(coalition).intents()]
 
 
-@pytest.mark.slow
 def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Studies) -> None:
     north, institute = clinic_and_institute(here)
     institute.stop()
@@ -132,6 +133,7 @@ def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
         north.bridge.start(StartForm(answer.intent, "released"))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("refusing", ["home", "study"])
 @pytest.mark.mostly_slow(2)
 def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refusing: str) -> None:
@@ -160,7 +162,6 @@ def test_a_table_goes_without_a_digest_only_if_both_allow_it(here: Studies) -> N
     assert north.comity("why", "both", "--coalition", "home")["refused"] == []
 
 
-@pytest.mark.slow
 def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) -> None:
     rule = on("released", DEFERRED, APPROVED)
     north, institute = clinic_and_institute(here, rule, rule)
@@ -210,7 +211,6 @@ def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Stud
     assert (answer.outcome, answer.left_waiting) == ("restrict", [])
 
 
-@pytest.mark.slow
 def test_internal_outputs_go_on_while_the_partner_is_down(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,7 +227,6 @@ def test_internal_outputs_go_on_while_the_partner_is_down(
     assert sorted(standings(north, "study")) == ["held", "withdrawn"]
 
 
-@pytest.mark.slow
 def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies) -> None:
     north, _ = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
     approve = officer(north, "home")
@@ -252,7 +251,6 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies
     eventually(lambda: state("second") == "decided")
 
 
-@pytest.mark.slow
 def test_many_partitions_begin_and_are_recorded_together(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     days = [f"2026-01-{day:02}" for day in range(1, 11)]

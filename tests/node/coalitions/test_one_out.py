@@ -113,8 +113,8 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     assert "may decide on" in refusal(north, "two")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_store", [True, False])
-@pytest.mark.mostly_slow(2)
 def test_a_coalition_that_fails_is_closed(
     here: Studies, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
 ) -> None:
@@ -139,6 +139,7 @@ def test_a_coalition_that_fails_is_closed(
     assert north.step("secret_patients").outcome == "execute"
 
 
+@pytest.mark.slow
 def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_coalition(
     here: Studies,
 ) -> None:

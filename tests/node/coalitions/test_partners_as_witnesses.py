@@ -24,6 +24,8 @@ from studies import (
     studies,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def sent(monkeypatch):

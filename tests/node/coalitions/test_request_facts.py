@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from comity.node.client import OutputForm, RefusalForm, SourcesForm
 from comity.node.client.governance_forms import ReleaseForm
 from studies import (
@@ -19,6 +21,8 @@ from studies import (
     on,
     policy,
 )
+
+pytestmark = pytest.mark.slow
 
 AT_HOME = policy(
     {

@@ -41,6 +41,8 @@ from studies import (
     studies,
 )
 
+pytestmark = pytest.mark.slow_file
+
 SIGNED = "SELECT id FROM records WHERE own_index IS NOT NULL AND key IN (SELECT key FROM logs)"
 
 
@@ -277,6 +279,7 @@ def test_a_node_goes_on_and_its_log_says_what_happened(
     assert "store_set_back" not in [line["event"] for line in here.lines]
 
 
+@pytest.mark.quick
 def test_an_old_node_stops_after_the_restored_one_has_run(here: Studies, *, thorough: bool) -> None:
     if not thorough:
         pytest.skip("the node asks again after some seconds: set COMITY_THOROUGH=1")

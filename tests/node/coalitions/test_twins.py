@@ -107,6 +107,7 @@ def test_starts_discards_versions_and_checks_get_their_twins(here: Studies) -> N
     assert north.step("summary", "released@b").outcome == "execute"
 
 
+@pytest.mark.slow
 def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:

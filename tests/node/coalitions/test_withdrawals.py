@@ -33,6 +33,8 @@ from studies import (
     restore,
 )
 
+pytestmark = pytest.mark.slow_file
+
 RELEASED, POOLED = f"{NORTH}/released", f"{INSTITUTE}/pooled"
 
 
@@ -217,7 +219,6 @@ def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(here: Studie
         assert "comity coalition upgrade --coalition study" in raised.value.hint
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_pruned_first", [False, True])
 def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
     here: Studies, *, is_pruned_first: bool
@@ -248,6 +249,7 @@ def test_a_withdrawal_reaches_an_alliance_whenever_its_region_prunes(
         assert not any(b"inputs_stand_again" in said.encoded() for said in member.records(name, "revocation"))
 
 
+@pytest.mark.quick
 def test_a_tainted_version_that_goes_out_of_date_is_not_called_valid(here: Studies) -> None:
     north = alone(here, rule(asset="cohort"))
     record(north, "people", people="a")

@@ -28,7 +28,7 @@ from versions_made import asked, make
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, RULES, SOUTH, START, World, policy_body
 from wrong_versions import A, B, C, chain, head, heard, marks, say, spoken_of, state
 
-pytestmark = pytest.mark.usefixtures("gossip")
+pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("gossip")]
 
 WARY = RULES + (
     '@id("wary") @mode("defer") @reason("input_marked_unseen") @needs("approval(class=data-protection-officer)")\n'
@@ -42,6 +42,7 @@ def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
     return autojump_clock
 
 
+@pytest.mark.quick
 async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump: object) -> None:
     world = World(FOUR, policy=policy_body(WARY))
     async with running(world) as nodes:
@@ -87,6 +88,7 @@ async def test_numbers_go_on_after_a_rollback(autojump: object) -> None:
         assert all(not node.core.holdings.state.of_kind("misbehaviour") for node in nodes.values())
 
 
+@pytest.mark.quick
 async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which_to_put_back(
     autojump: object,
 ) -> None:
@@ -271,7 +273,6 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
         assert len(north.core.holdings.state.of_kind("observation")) >= len(north_marks)
 
 
-@pytest.mark.slow
 async def test_many_descendants_are_marked_in_turns(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,6 +286,7 @@ async def test_many_descendants_are_marked_in_turns(
         await until(lambda: all(marks(north, each) for each in below))
 
 
+@pytest.mark.quick
 async def test_only_what_was_promoted_is_verified(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
@@ -410,6 +412,7 @@ async def test_an_owner_marks_what_it_meets_late(autojump: object) -> None:
         await until(lambda: marks_by(north, b) == [NORTH])
 
 
+@pytest.mark.quick
 async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
@@ -430,6 +433,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump:
             assert [r.header.kind for r in said] == ([] if forgotten else ["revocation"])
 
 
+@pytest.mark.quick
 def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 1)
     world = World(FOUR)

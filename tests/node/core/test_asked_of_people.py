@@ -146,6 +146,7 @@ async def test_what_waits_for_people_is_hidden_by_nothing_newer(
         assert len(waits(again)) == 3
 
 
+@pytest.mark.slow
 async def test_what_waits_for_people_is_hidden_by_no_long_list(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,6 +166,7 @@ def holds_intents(node: RunningNode, count: int) -> bool:
     return len(node.core.store.of_kind("intent")) == count
 
 
+@pytest.mark.slow
 async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:

@@ -134,6 +134,7 @@ def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
     assert not any(submit_record(core, record.encoded())["new"] for record in again)
 
 
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 13])
 def test_coalitions_of_every_size_choose(size: int) -> None:
     town = Town(tuple(f"m{number:02}.example" for number in range(size)))
@@ -252,6 +253,7 @@ def lies(town: Town, liar: str, kind: str, epoch: bytes, ballots: Iterable[int])
     return [author.write(kind, form(NO_SALT, genesis, b, epoch), START, subject=(epoch,)) for b in ballots]
 
 
+@pytest.mark.slow
 def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
     town = Town()
     town.down = {BOARD}
@@ -263,6 +265,7 @@ def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
     assert town.core(NORTH).holdings.epoch.number == 1
 
 
+@pytest.mark.slow
 def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
     town = Town()
     town.down = {BOARD}
@@ -292,6 +295,7 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
     assert max(decode_body(record).ballot for record in own) <= now + 6
 
 
+@pytest.mark.slow
 def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_back() -> None:
     town = Town()
     town.down = {BOARD, INSTITUTE}

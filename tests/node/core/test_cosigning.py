@@ -161,6 +161,7 @@ def test_a_refusal_is_named(code: str, problem: str) -> None:
     assert problem in said if problem else not said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("records", "every_s"), [(16, HOUR_S // 4), (64, HOUR_S), (8, DAY_S // 8)])
 def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
     records: int, every_s: int
@@ -179,6 +180,7 @@ def test_the_checkpoints_of_thirteen_members_take_under_forty_bytes_a_record(
     assert 0 < sum(len(each.note) for each in kept[1:-1]) < 40 * core.log.size
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("edit", "stops"),
     [

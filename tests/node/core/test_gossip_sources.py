@@ -22,6 +22,7 @@ NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}
 AUTHOR = "spiffe://author.example/node/n1"
 
 
+@pytest.mark.slow
 @given(NAMES, st.binary(max_size=64), st.integers(0, 14), st.integers(0, 3), st.randoms())
 def test_equal_arguments_give_equal_nodes(
     names: list[str], about: bytes, count: int, turn: int, random: Any
@@ -41,6 +42,7 @@ def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about:
     assert len({*others("own", about, names[:4], 0), *others("own", about, names[:4], 1)}) == 4
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(NAMES, st.integers())
 def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:

@@ -62,6 +62,7 @@ def holds(node: RunningNode, record: bytes) -> bool:
     return node.core.holdings.peek(record) is not None
 
 
+@pytest.mark.slow
 async def test_news_reach_a_node_without_a_connection_to_their_author(
     autojump: object, no_pull: None
 ) -> None:
@@ -81,6 +82,7 @@ async def test_news_that_no_offer_brought_are_pulled(autojump: object, no_pull: 
         await until(lambda: all(holds(node, revocation.id) for node in nodes.values()), 5)
 
 
+@pytest.mark.slow
 async def test_without_gossip_the_next_pull_brings_them(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,6 +94,7 @@ async def test_without_gossip_the_next_pull_brings_them(
         await until(lambda: all(holds(node, said) for node in nodes.values()), 30)
 
 
+@pytest.mark.slow
 async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump: object, no_pull: None) -> None:
     async with four() as (world, nodes):
         asset = "clinic-north.example/plain/a"
@@ -138,6 +141,7 @@ async def test_a_head_is_told_of_by_its_writer_only(autojump: object) -> None:
         assert lacking(core, SOUTH, notice).heads == ()
 
 
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize("data", [b"", b"\x80", b"\xc0", b"\x81\xa6notice\xa5heads", b"x" * 20_000])
 async def test_garbage_is_no_notice_and_harms_nobody(autojump: object, data: bytes) -> None:
     with pytest.raises(DecodeError):
@@ -150,6 +154,7 @@ async def test_garbage_is_no_notice_and_harms_nobody(autojump: object, data: byt
         await until(lambda: all(holds(node, said) for node in nodes.values()))
 
 
+@pytest.mark.slow
 async def test_names_that_nobody_has_cost_one_request(autojump: object, no_pull: None) -> None:
     async with four() as (world, nodes):
         invented = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
@@ -199,6 +204,7 @@ def test_what_waits_is_bounded() -> None:
     assert tuple(told) == ids[5:]
 
 
+@pytest.mark.slow
 async def test_nobody_tells_faster_than_the_pace(autojump: object, no_pull: None) -> None:
     async with four() as (_, nodes):
         times: list[float] = []

@@ -58,6 +58,7 @@ def decisions(store: Any) -> set[bytes]:
     return {record.id for kind in DECISIONS for record in store.of_kind(kind, member=NORTH)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False], ids=["backup", "no-backup"])
 async def test_a_restored_node_gets_its_own_decisions_back(
     autojump_clock: trio.testing.MockClock, *, kept: bool
@@ -161,6 +162,7 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
     assert peer.pages > 2
 
 
+@pytest.mark.slow
 def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     world = World()
     north, south = still(world, NORTH), still(world, SOUTH)

@@ -334,6 +334,7 @@ def test_who_takes_back_a_word_that_nothing_rests_on_takes_no_permit_away() -> N
     assert is_spoken_against(institute.holdings, tracked.intent, tracked.permit)
 
 
+@pytest.mark.slow
 async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:

@@ -89,6 +89,7 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_what_others_say_of_an_intent_hides_nothing_of_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -119,6 +120,7 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_what_has_waited_longest_is_listed_first(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:
@@ -157,6 +159,7 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", ["ask", "permit"])
 async def test_what_others_say_of_an_intent_says_not_where_it_stood(
     autojump_clock: trio.testing.MockClock, lie: str

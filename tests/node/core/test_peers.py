@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from comity.attestation.authority.authoring import NO_SALT
 from comity.gossip.transport import PEERS_MAX, check_peers
 from comity.node.core.core import CoalitionCore
@@ -45,6 +47,7 @@ def certified(member: Organization, node: str, at: int, transport: bytes, **chan
     return member.owner.write("node_certificate", body, at, name=node)
 
 
+@pytest.mark.slow
 def test_member_with_more_nodes_than_anybody_connects_with() -> None:
     """Its newest few are peers, and everybody else stays one."""
     world = World()

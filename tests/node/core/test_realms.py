@@ -57,6 +57,7 @@ def slot(node: RunningNode, made: bytes) -> tuple[int, bytes | None]:
     return record.body.generation, record.body.previous
 
 
+@pytest.mark.slow
 async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
     world = world_with_previews(NORTH)
     async with running(world) as nodes:
@@ -97,6 +98,7 @@ async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump: object)
         assert (newest(north, A, PREVIEW), newest(north, A)) == (first, first)
 
 
+@pytest.mark.slow
 async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> None:
     world = world_with_previews(NORTH)
     async with running(world) as nodes:

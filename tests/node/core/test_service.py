@@ -349,6 +349,7 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump: objec
         assert (before, head.actuation) == ([], made)
 
 
+@pytest.mark.slow
 async def test_a_service_that_has_ended_sends_nothing(autojump: object) -> None:
     """The service of another coalition may still call it."""
     async with four() as (world, nodes):

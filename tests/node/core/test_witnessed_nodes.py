@@ -26,6 +26,8 @@ from nodes import until
 from older_stores import sql
 from world import FOUR
 
+pytestmark = pytest.mark.slow
+
 A, B, C, _ = FOUR
 PROOFS = "SELECT count(*) FROM records WHERE kind = 'misbehaviour'"
 

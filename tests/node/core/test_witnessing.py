@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from api_calls import equip, make, step, submit
 from audited import CONTEXT
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
@@ -12,6 +14,8 @@ from comity.node.client.audit_forms import AuditClient
 from houses import DEADLINE_S, found, inhabited
 from older_stores import sql
 from world import NORTH, SOUTH
+
+pytestmark = pytest.mark.slow
 
 
 async def checkpointed(house):

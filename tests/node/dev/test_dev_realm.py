@@ -70,6 +70,7 @@ async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
             assert row["realms"] == [REALM]
 
 
+@pytest.mark.slow
 async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> None:
     async with running(folder) as (first, *_):
         answer = await in_production(first)
@@ -78,6 +79,7 @@ async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> 
         assert list(answer.votes.values()) == ["refuse"] * 3
 
 
+@pytest.mark.slow
 async def test_production_reads_nothing_that_was_made_in_dev(
     folder: DevFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +96,7 @@ async def test_production_reads_nothing_that_was_made_in_dev(
             await submit(first, step("wanted", HELLO, purpose="dev"))
 
 
+@pytest.mark.slow
 async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
     content = b"content"
 

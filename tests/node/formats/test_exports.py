@@ -186,6 +186,7 @@ def test_the_digest_of_a_value_is_not_that_of_a_file() -> None:
     assert not file_digest(Content(digest=bytes(32), size=1, media_type="text/csv", bound_by="value"))
 
 
+@pytest.mark.slow
 def test_prov_reads_the_lineage(exports: dict[str, Any]) -> None:
     document = prov.ProvDocument.deserialize(content=exports["prov"].text, format="jsonld")
     label = {each.identifier: str(each.label) for each in document.get_records(prov.ProvElement)}

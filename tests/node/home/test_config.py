@@ -107,6 +107,7 @@ def test_what_is_written_is_read(tmp_path: Path, config: Config) -> None:
     assert read_config(path) == FULL
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         Config,
@@ -298,6 +299,7 @@ def test_peers_cannot_be_changed_behind_the_nodes_back() -> None:
     assert SOUTH in config.peers
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 def test_any_text_is_settings_or_a_config_error(text: str) -> None:
     with pytest.raises(ConfigError):

@@ -36,6 +36,7 @@ def token(place: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> 
     return address
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("suite", ["p256", "ed25519"])
 def test_a_token_signs_with_the_pin_of_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str
@@ -94,6 +95,7 @@ def test_a_wrong_address_is_not_repeated_and_makes_no_key(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("suite", "then"),
     [
@@ -125,6 +127,7 @@ def test_a_person_gets_no_credential_for_a_key_of_p256(tmp_path: Path) -> None:
         load_holder_key(make_key_service(tmp_path / "service").place / "public.pem")
 
 
+@pytest.mark.slow
 def test_a_command_that_hangs_is_ended_with_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

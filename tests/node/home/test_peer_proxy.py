@@ -73,6 +73,7 @@ async def test_a_proxy_on_another_machine_is_not_asked_for_a_loopback_address(
         assert b"/multistream/" in await stream.receive_some()
 
 
+@pytest.mark.slow
 async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
     north: Site, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
@@ -183,6 +184,7 @@ def test_a_password_in_the_settings_is_refused_and_not_quoted(tmp_path: Path) ->
     assert PASSWORD not in str(caught.value)
 
 
+@pytest.mark.slow
 async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_restart(tmp_path: Path) -> None:
     first, second = found(tmp_path, FOUR[:2]).values()
     with tinyproxy(tmp_path) as port:

@@ -82,6 +82,7 @@ for dies_at in range(1, 50):
 """
 
 
+@pytest.mark.slow
 def test_whenever_a_writer_dies_the_file_is_the_old_one_or_the_new_one(tmp_path: Path) -> None:
     """Killed before each of its calls to the system in turn."""
     said = subprocess.run(

@@ -250,6 +250,7 @@ async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autoj
         assert made["marks"][0]["of"] == automation(world, NORTH).id.hex()
 
 
+@pytest.mark.slow
 async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(autojump: object) -> None:
     async with four() as (world, nodes):
         north, institute = nodes[NORTH], nodes[INSTITUTE]

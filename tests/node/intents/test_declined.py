@@ -19,6 +19,8 @@ from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
 from waiting import Wait
 from world import NORTH, SOUTH
 
+pytestmark = pytest.mark.slow
+
 REASON = 'no birth dates, "please" \u05d0\u3164'
 """Of another direction of reading, with quotes, and with a letter that nobody sees."""
 SHOWN = r'"no birth dates, \"please\" ' + "\u05d0" + r'\u3164"'
@@ -84,7 +86,6 @@ async def test_whoever_asked_is_told_who_declined_and_why(place: Path) -> None:
         }
 
 
-@pytest.mark.slow
 async def test_a_held_run_says_who_declined(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
@@ -107,7 +108,6 @@ async def test_a_held_run_says_who_declined(place: Path) -> None:
         assert standing.steps["pooled"].waits_for[0] == cause
 
 
-@pytest.mark.slow
 async def test_who_declined_may_approve_and_take_it_back(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
@@ -149,7 +149,6 @@ async def test_who_could_not_approve_is_not_heard(place: Path) -> None:
         assert "declined" not in (await run(north, "waiting")).output
 
 
-@pytest.mark.slow
 async def test_a_reason_that_cannot_be_signed_is_refused_with_a_sentence(place: Path) -> None:
     async with pair(place) as houses:
         asked = await ask_for_pooled(houses[NORTH])
@@ -217,7 +216,6 @@ async def test_what_is_signed_is_written_over_no_file(place: Path) -> None:
         assert key.read_bytes() == before
 
 
-@pytest.mark.slow
 async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ async def discard(house: RunningHouse, form: DiscardForm) -> Any:
     return await house.ask(partial(NodeClient.discard, form=form))
 
 
+@pytest.mark.slow
 async def test_a_discarded_version_is_on_the_record_with_its_reason(place: Path) -> None:
     async with solo(place) as house:
         answer, form = await begun(house)
@@ -87,6 +88,7 @@ async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
         assert caught.value.code == "permit_used"
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
@@ -108,6 +110,7 @@ async def test_a_discard_that_says_nothing_of_the_work(
         assert code != "form_invalid" or isinstance(caught.value, FormInvalidError)
 
 
+@pytest.mark.slow
 async def test_many_reasons_are_cut_to_what_a_record_names(place: Path) -> None:
     async with solo(place) as house:
         _, form = await begun(house)

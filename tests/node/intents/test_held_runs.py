@@ -154,6 +154,7 @@ async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(pl
         assert await waiting(house) == []
 
 
+@pytest.mark.slow
 async def test_a_run_whose_input_was_made_anew_is_asked_for_again(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("plain/a")), b"first")
@@ -206,6 +207,7 @@ async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_t
         assert await waiting(house) == []
 
 
+@pytest.mark.slow
 async def test_a_step_that_waits_by_itself_keeps_its_intent(place: Path) -> None:
     async with solo(place) as house:
         asked = await submit(house, step("pooled", run="running", context=CONTEXT, wait_s=0.3))
@@ -215,6 +217,7 @@ async def test_a_step_that_waits_by_itself_keeps_its_intent(place: Path) -> None
         assert [row["intent"] for row in await waiting(house)] == [asked.intent]
 
 
+@pytest.mark.slow
 async def test_what_would_make_the_same_is_told_apart(place: Path) -> None:
     async with solo(place) as house:
         asked: list[str] = []
@@ -234,6 +237,7 @@ async def test_what_would_make_the_same_is_told_apart(place: Path) -> None:
             assert f"unlike others that wait, from {NORTH}/plain/a, generation {number}\n" in text
 
 
+@pytest.mark.slow
 async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]

@@ -55,6 +55,7 @@ def codes(answer: Any) -> list[str]:
     return [cause.code for cause in answer.causes]
 
 
+@pytest.mark.slow
 async def test_a_step_finds_the_permit_that_its_launch_has_obtained(place: Path) -> None:
     async with solo(place) as house:
         for_care = dataclasses.replace(unit("plain/b"), purpose="care")
@@ -70,6 +71,7 @@ async def test_a_step_finds_the_permit_that_its_launch_has_obtained(place: Path)
         assert len(intents) == 2
 
 
+@pytest.mark.slow
 async def test_each_step_has_an_answer_of_its_own(place: Path) -> None:
     async with solo(place) as house:
         form = launch(
@@ -86,6 +88,7 @@ async def test_each_step_has_an_answer_of_its_own(place: Path) -> None:
         assert (unknown.standing, unknown.steps) == ("unknown", {})
 
 
+@pytest.mark.slow
 async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(
     place: Path,
 ) -> None:
@@ -184,6 +187,7 @@ async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(place: 
         assert "credential_revoked" in codes(again)
 
 
+@pytest.mark.slow
 async def test_what_is_permitted_is_asked_for_each_time(place: Path) -> None:
     async with solo(place) as house:
         for number in range(3):

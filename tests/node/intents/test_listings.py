@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
@@ -47,6 +49,7 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
     return world, core, own
 
 
+@pytest.mark.slow
 def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     _, core, own = flooded()
     decided = {row["decision"] for row in views.decisions(core)}

@@ -25,6 +25,7 @@ QUESTION = "How often do you eat fish?\nIn a usual week"
 COLUMNS = [QUESTION, "количество", QUESTION * 20]
 
 
+@pytest.mark.slow
 async def test_names_go_into_records_and_come_back(place: Path) -> None:
     async with solo(place) as house:
         outputs = [OutputForm(ASSET, columns=COLUMNS, media_type="text/csv")]

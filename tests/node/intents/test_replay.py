@@ -36,6 +36,8 @@ from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, street
 from world import NORTH, SOUTH
 
+pytestmark = pytest.mark.slow
+
 TWO = (NORTH, SOUTH)
 ASSET = f"{NORTH}/plain/a"
 

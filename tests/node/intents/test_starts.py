@@ -51,6 +51,7 @@ async def start(
     return await house.ask(lambda client: client.start(form))
 
 
+@pytest.mark.slow
 async def test_partitions_begin_together(place: Path) -> None:
     async with solo(place) as house:
         answer = await asked(house)
@@ -142,6 +143,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             await house.ask(lambda client: client.actuate(many))
 
 
+@pytest.mark.slow
 async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_bring_back_a_lost_store(
     place: Path,
 ) -> None:

@@ -123,6 +123,7 @@ def head(node: RunningNode, asset: str, realm: str = "production") -> bytes | No
     return heads[0].actuation if heads else None
 
 
+@pytest.mark.slow
 async def test_the_least_harmful_way_that_serves_is_taken(autojump: object) -> None:
     world = world_of(*SERVED)
     async with running(world) as nodes:
@@ -135,6 +136,7 @@ async def test_the_least_harmful_way_that_serves_is_taken(autojump: object) -> N
         ]
 
 
+@pytest.mark.slow
 async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump: object) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with running(world) as nodes:
@@ -144,6 +146,7 @@ async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump: 
         assert [cause.code for cause in answer.ways[0].causes] == ["credential_bound"]
 
 
+@pytest.mark.slow
 async def test_production_is_refused_and_what_is_apart_is_not(autojump: object) -> None:
     world = world_of("isolated", "staged", rules=NO_PRODUCTION)
     async with running(world) as nodes:
@@ -200,6 +203,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object)
         assert head(north, output.asset, "preview/dry_run") is None
 
 
+@pytest.mark.slow
 async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
     """And takes no number away that makes its writer contradict itself."""
     world = world_of("isolated")
@@ -252,6 +256,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
+@pytest.mark.slow
 async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: object) -> None:
     """It is counted for an alert, which ends when a newer version is made."""
     world = world_of("isolated")
@@ -272,6 +277,7 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: o
         assert [each.newest for each in own_wrong(north.core)] == [False]
 
 
+@pytest.mark.slow
 async def test_nobody_in_production_can_use_what_was_made_apart(autojump: object) -> None:
     world = world_of("isolated")
     async with running(world) as nodes:
@@ -286,6 +292,7 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump: object
         assert tracked.standing != "permitted"
 
 
+@pytest.mark.slow
 async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: object) -> None:
     """However rules have changed since: nothing becomes more harmful, or another thing, while it runs."""
     world = world_of(*SERVED)
@@ -408,6 +415,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
     assert [cause.code for cause in explained(reversible=False).causes] == ["cannot_be_taken_back"]
 
 
+@pytest.mark.slow
 async def test_explaining_says_what_asking_would_choose(autojump: object) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with running(world) as nodes:
@@ -448,6 +456,7 @@ def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None
     assert tried(said) == [("isolated", "execute", True), ("staged", "execute", False)]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from((*WAYS, "of_a_later_version"))))
 def test_ways_have_one_order(named: list[str]) -> None:
     ordered = least_harmful_first(named)
@@ -459,6 +468,7 @@ def test_ways_have_one_order(named: list[str]) -> None:
 OUTCOMES: st.SearchStrategy[Any] = st.sampled_from(["execute", "restrict", "confirm", "defer", "refuse"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(WAYS), min_size=1, unique=True), st.data())
 def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.DataObject) -> None:
     ordered = least_harmful_first(ways)

@@ -48,6 +48,7 @@ def restored(file: Path, place: Path, home: Home, status: int = 0) -> Any:
     ).json
 
 
+@pytest.mark.slow
 def test_a_backup_makes_a_home_that_can_start(made: tuple[Home, Path], place: Path) -> None:
     home, file = made
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -133,6 +134,7 @@ def test_what_was_not_made_so_is_refused_and_leaves_nothing(
     assert [path.name for path in place.iterdir()] == ["hostile"]
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("where", ["{}/elsewhere", "../elsewhere", "tokens/operator", "keys/node.next.pem"])
 def test_settings_of_a_backup_put_no_file_where_they_please(
     made: tuple[Home, Path], place: Path, where: str
@@ -155,6 +157,7 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
     assert (new.path / read_config(new.config).notify_secret_file).read_bytes() == data
 
 
+@pytest.mark.slow
 def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) -> None:
     home = found(place, (NORTH, SOUTH))[NORTH]
     kept = replace(read_config(home.config), store=place / "disk/store")
@@ -169,6 +172,7 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
     store.close()
 
 
+@pytest.mark.slow
 def test_a_backup_has_the_indexes_and_can_always_be_restored(
     made: tuple[Home, Path], place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

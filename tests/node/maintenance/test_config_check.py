@@ -112,6 +112,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("old", "new", "key", "problem"), SETTINGS)
 def test_a_mistake_in_the_settings(place: Path, old: str, new: str, key: str, problem: str) -> None:
     file = place / "north/node.toml"
@@ -238,6 +239,7 @@ DRAFTED = [
 ]
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("name", "old", "new", "key", "problem"), [*LINTED, *DRAFTED])
 def test_a_name_in_a_policy_or_taxonomy_that_names_nothing(
     place: Path, name: str, old: str, new: str, key: str, problem: str

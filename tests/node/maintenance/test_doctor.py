@@ -89,6 +89,7 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
     }
 
 
+@pytest.mark.slow
 def test_nothing_is_changed_by_looking(home: Home) -> None:
     with_store = Store(home.store)
     with_store.put(read_coalition(home.coalition).epochs, durable=True)
@@ -114,6 +115,7 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) 
     assert {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()} == before
 
 
+@pytest.mark.slow
 def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> None:
     """As a kill or a full disk leaves it while the log goes into the file. The command would move it away."""
     Store(home.store).close()
@@ -252,8 +254,8 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
 ]
 
 
+@pytest.mark.mostly_slow(21)
 @pytest.mark.parametrize(("check", "plant", "sentence", "command"), FAULTS)
-@pytest.mark.mostly_slow(3)
 def test_a_planted_fault_is_found(
     home: Home, check: str, plant: Callable[[Home], object], sentence: str, command: str
 ) -> None:
@@ -318,6 +320,7 @@ def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.Mon
     assert (finding.verdict, finding.about) == ("warning", "libp2p")
 
 
+@pytest.mark.slow
 def test_variables_that_change_how_connections_send(home: Home) -> None:
     assert the(looked(home, PY_YAMUX_RELEASE_ON_READ="0"), "environment").verdict == "ok"
     finding = the(looked(home, PY_YAMUX_BATCH_THRESHOLD_DIV="8"), "environment")
@@ -332,6 +335,7 @@ def test_a_disk_without_room(home: Home, monkeypatch: pytest.MonkeyPatch) -> Non
     assert the(looked(home), "disk").verdict == "wrong"
 
 
+@pytest.mark.slow
 def test_a_port_that_another_program_has(home: Home) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -347,6 +351,7 @@ def test_a_port_that_another_program_has(home: Home) -> None:
     assert the(looked(home), "port").verdict == "wrong"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "named"), [("metrics_listen", "`metrics_listen`"), ("page_listen", "under [page]")]
 )
@@ -360,6 +365,7 @@ def test_another_port_without_which_the_node_does_not_start(home: Home, setting:
     assert the(looked(home), "port").verdict == "ok"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["notify_secret_file", "openlineage_token_file"])
 def test_a_secret_without_which_the_node_does_not_start(home: Home, setting: str) -> None:
     write_config(home.config, replace(read_config(home.config), **{setting: "secret"}), replace=True)
@@ -377,6 +383,7 @@ def test_policies_that_name_nobody(place: Path) -> None:
     assert "main names the observer nobody.example" in finding.sentence
 
 
+@pytest.mark.slow
 def test_an_organization_key_in_the_home_is_warned_of(home: Home) -> None:
     assert the(looked(home), "organization_key").verdict == "warning"
     home.key("organization").rename(home.path.parent / "organization.pem")
@@ -490,6 +497,7 @@ def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: Home) ->
     assert told.start.startswith("stop the node, then: comity node start")
 
 
+@pytest.mark.slow
 async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         house = houses[NORTH]
@@ -578,6 +586,7 @@ def test_a_credential_that_has_ended_is_renewed_with_its_terms(home: Home) -> No
     assert f"--subject automation/main --class data-steward --previous {'ab' * 32}" in finding.command
 
 
+@pytest.mark.slow
 async def test_a_credential_for_a_preview_stands_for_none_of_production(place: Path) -> None:
     async with inhabited(found(place, SOLO)) as houses:
         house = houses[NORTH]

@@ -244,6 +244,7 @@ def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, pl
     assert ("is damaged" in refused.errors, earlier.read_text()) == (True, "sound")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", in_engines("duckdb", "postgresql"))
 def test_a_restore_with_tables_in_an_engine(dialect: str, *, thorough: bool) -> None:
     """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""

@@ -98,6 +98,7 @@ def test_a_draft_that_others_finished_is_a_draft_no_more(place: Path) -> None:
     assert continued(open_draft, learned_from(held)) == open_draft
 
 
+@pytest.mark.slow
 def test_a_nodes_many_certificates_do_not_fill_the_file(place: Path) -> None:
     """A newcomer's organization may sign any number; the newest of each of its nodes is written."""
     homes = found(place, (NORTH, SOUTH))

@@ -112,6 +112,7 @@ def kinds(past: Past) -> dict[str, int]:
         return {kind: len(store.of_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")}
 
 
+@pytest.mark.slow
 def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> None:
     size = past.file.stat().st_size
     planned = past.prune()
@@ -142,6 +143,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
     assert past.plan().records == 0
 
 
+@pytest.mark.slow
 def test_what_newer_records_rest_on_stays(past: Past) -> None:
     assert past.plan(START).records == 0
 
@@ -154,6 +156,7 @@ def test_numbers_go_on_after_the_last_one(past: Past) -> None:
         assert store.own_log_size(past.world.genesis.id, "execution") == size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", [1, 7])
 def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int) -> None:
     with open_store(past.file) as store:

@@ -34,6 +34,8 @@ from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_fo
 from waiting import Wait
 from world import FOUR, NORTH, SOUTH
 
+pytestmark = pytest.mark.slow_file
+
 
 @pytest.fixture
 def homes() -> Iterator[dict[str, Home]]:
@@ -98,6 +100,7 @@ def key_of(letter: bytes) -> PublicKey:
     return SigningKey.from_seed(letter * 32).public
 
 
+@pytest.mark.quick
 def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody(
     homes: dict[str, Home],
 ) -> None:
@@ -115,6 +118,7 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
     assert [each["record"] for each in done["void"]] == [thiefs.id.hex()]
 
 
+@pytest.mark.quick
 def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(
     homes: dict[str, Home],
 ) -> None:
@@ -148,7 +152,6 @@ def finding(home: Home, check: str) -> Any:
     return next(each for each in said["checks"] if each["check"] == check)
 
 
-@pytest.mark.slow
 async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it_and_restart(
     homes: dict[str, Home],
 ) -> None:
@@ -240,6 +243,7 @@ def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(homes:
     assert credential_body(found[again["record"]]).key == load_public(north.keys / "node.pub.json")
 
 
+@pytest.mark.quick
 def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
     homes: dict[str, Home],
 ) -> None:
@@ -251,6 +255,7 @@ def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
     assert not list(north.keys.glob("*next*"))
 
 
+@pytest.mark.quick
 def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
     north = homes[NORTH]
@@ -266,6 +271,7 @@ def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> N
     assert credential_body(record).previous == genuine.id
 
 
+@pytest.mark.quick
 def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(homes: dict[str, Home]) -> None:
     """An agent's key under a second name would work on for whoever stole it."""
     north = homes[NORTH]

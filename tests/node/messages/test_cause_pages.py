@@ -109,6 +109,7 @@ def test_texts_are_in_plain_words() -> None:
 # Commands
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("line", sorted({command for page in every_page() for command in page.commands}))
 def test_every_command_is_one_that_comity_takes(line: str) -> None:
     assert problem_of(line) == ""
@@ -129,6 +130,7 @@ def test_a_command_that_comity_does_not_take_is_found(line: str) -> None:
     assert problem_of(line)
 
 
+@pytest.mark.slow
 def test_commands_within_sentences_exist() -> None:
     sentences = [f"{page.meaning} {page.how}" for page in every_page()]
     named = {each for text in sentences for each in re.findall(r"`(comity [a-z -]+)`", text)}

@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from comity.node.client.forms import TermForm
 from comity.node.messages.catalogue import page_for, pages
 from comity.node.messages.remedies import completed
@@ -45,6 +47,7 @@ def fields(sentence: str) -> set[str]:
     return {name for _, name, _, _ in string.Formatter().parse(sentence) if name}
 
 
+@pytest.mark.slow
 def test_every_finding_has_a_sentence_with_its_parameters() -> None:
     found = list(findings())
     assert len(found) > 40
@@ -55,6 +58,7 @@ def test_every_finding_has_a_sentence_with_its_parameters() -> None:
         assert fields(page.sentence) <= given, code
 
 
+@pytest.mark.slow
 def test_causes_defer_where_the_judgement_defers() -> None:
     deferring = {code for code, called, _ in findings() if called == "defer"}
     assert deferring

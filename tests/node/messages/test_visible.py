@@ -51,6 +51,7 @@ SEEN = st.characters(exclude_categories=("C", "Z"), exclude_characters=UNSEEN)
 ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 
 
+@pytest.mark.mostly_slow(21)
 @pytest.mark.parametrize("span", [*IGNORABLE, *BLANK])
 def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""
@@ -72,6 +73,7 @@ def test_letters_of_the_same_scripts_are_seen() -> None:
         assert visible(character) == character
 
 
+@pytest.mark.slow
 @given(ANY)
 def test_nothing_that_cannot_be_seen_is_left(text: str) -> None:
     shown = visible(text)
@@ -83,11 +85,13 @@ def test_nothing_that_cannot_be_seen_is_left(text: str) -> None:
     assert named(text).isprintable()
 
 
+@pytest.mark.slow
 @given(st.text(SEEN))
 def test_what_can_be_seen_stays(text: str) -> None:
     assert visible(text) == text
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]))))
 def test_json_says_the_same_and_hides_nothing(texts: list[str]) -> None:
     line = json_line(texts)

@@ -203,6 +203,7 @@ async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> No
         await told_by(lambda webhook: webhook.put(1), "https://alerts.example", "failed")
 
 
+@pytest.mark.slow
 async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)

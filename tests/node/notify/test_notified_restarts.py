@@ -39,6 +39,7 @@ def news(node: RunningNode, teller: IntentChanges) -> list[tuple[str, str, str]]
     return [(each.event, each.row["intent"], each.row["standing"]) for each in found]
 
 
+@pytest.mark.slow
 async def test_an_own_intent_that_was_held(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:

@@ -26,6 +26,8 @@ from receivers import receiver
 from studies import clinic_and_institute, studies
 from world import NORTH, SOUTH, policy_body
 
+pytestmark = pytest.mark.slow_file
+
 SENDER = "comity.node.notify.lineage_sender"
 
 
@@ -145,7 +147,6 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
     ]
 
 
-@pytest.mark.slow
 def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     """With the first version's place, the edge to the output stays while the next run works and when it fails."""
     table = DatasetForm("duckdb:///daten/Süd 2.duckdb", "a.b")
@@ -179,6 +180,7 @@ def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
     assert {each["name"] for event in got for each in event["inputs"]} == {"preview/pr-1:patients"}
 
 
+@pytest.mark.quick
 async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
     with receiver() as endpoint:
         async with inhabited(alone(place, endpoint.url)) as houses:
@@ -190,7 +192,6 @@ async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
     assert made["job"]["name"] == "preview/pr-1:plain/a"
 
 
-@pytest.mark.slow
 async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
     homes = found(place, (NORTH,))
     async with inhabited(homes) as houses:
@@ -219,6 +220,8 @@ async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) 
                 assert "forbidden" in kind
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("statuses", [(400,), (403, 403, 403)])
 async def test_a_refused_event_does_not_block_the_others(
     place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
@@ -232,7 +235,6 @@ async def test_a_refused_event_does_not_block_the_others(
         assert endpoint.asked == 6 + len(statuses)
 
 
-@pytest.mark.slow
 async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORDS_TOGETHER", 8)
     with receiver() as gone:
@@ -255,7 +257,6 @@ async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.M
             assert kinds(await events(endpoint, 6)) == whole(*"abc")
 
 
-@pytest.mark.slow
 def test_each_coalition_sends_its_own_decision() -> None:
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)
@@ -275,6 +276,7 @@ def test_each_coalition_sends_its_own_decision() -> None:
     }
 
 
+@pytest.mark.quick
 def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Path) -> None:
     home = alone(place, "https://lineage.example/api", "secret-token")[NORTH]
     assert "secret-token" not in repr(read_home_contents(home))

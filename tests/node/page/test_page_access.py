@@ -280,6 +280,7 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
         assert (await off(lambda: here.ask("GET", "/api/people")))[0] == 401
 
 
+@pytest.mark.slow
 async def test_without_a_session_nothing_is_shown(place: Path) -> None:
     async with pair(place) as houses:
         visitor = await visit(houses[SOUTH])
@@ -368,6 +369,7 @@ async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(place:
                 await stream.aclose()
 
 
+@pytest.mark.slow
 async def test_only_what_a_person_signs_is_taken(place: Path) -> None:
     async with pair(place) as houses:
         visitor = await visit(houses[SOUTH])

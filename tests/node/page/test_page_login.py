@@ -192,6 +192,7 @@ def test_the_request_suits_the_provider(small: SmallProvider) -> None:
             provider.login_url({})
 
 
+@pytest.mark.slow
 def test_the_provider_is_reached_through_a_proxy_with_a_private_authority(place: Path) -> None:
     with small_provider("login.example", place) as small, proxy({"login.example:443": small.port}) as way:
         provider = Provider(Path(), settings(small.issuer))

@@ -104,6 +104,7 @@ async def at_a_page(screen: Screen, place: Path, work: Any) -> Any:
         return await screen.do(work)
 
 
+@pytest.mark.slow
 async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path, at: Browsers) -> None:
     known = json.loads((VECTORS / "encoding.json").read_text())
     assert len(known["accepted"]) > 30

@@ -34,6 +34,8 @@ from houses import RunningHouse, found, hand_of, inhabited
 from page_visits import OFFICER, enter, go, import_key, with_page
 from world import NORTH, SOUTH, policy_body
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
 @id("columns") permit(principal, action == Action::"include", resource is Column);

@@ -66,6 +66,7 @@ def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
     assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
 
 
+@pytest.mark.slow
 def test_the_records_tell_nothing_of_the_table(members, pooled):
     records = members[0].records("study")
     versions = [decode_body(record, Actuation) for record in members[1].records("home", "actuation")]
@@ -130,6 +131,7 @@ def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
     )
 
 
+@pytest.mark.slow
 def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, tmp_path):
     place = {"home": members[0].home, "store": tmp_path}
     frame = comity.pool(WARDS.format(pooled[0]), asset="wards", by_site=True, **place)
@@ -144,6 +146,7 @@ def test_an_asset_that_no_policy_covers_would_lose_its_owners(members, pooled, t
         comity.pool(WARDS.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
 
 
+@pytest.mark.slow
 def test_several_programs_pool_one_question_at_once(members, pooled):
     with ThreadPoolExecutor() as threads:
         frames = threads.map(lambda _: comity.pool(WARDS.format(pooled[0]), home=members[0].home), range(3))
@@ -248,6 +251,7 @@ def test_a_site_is_stricter_and_withdraws(members, table):
     assert pool_client.collect(institute.bridge, CollectForm(result["question"], NORTH)).state == "declined"
 
 
+@pytest.mark.slow
 def test_an_answer_waits_for_its_officer(members, table):
     institute, north, south = members
     file = offer(north, institute, table, visits(east=40, icu=2), "--approval", "officer")
@@ -302,6 +306,7 @@ def test_a_decline_stands(members):
     assert reasons == ["no reason is given"]
 
 
+@pytest.mark.slow
 def test_two_approved_answers_are_compared_when_they_leave(members, table):
     institute, north, _ = members
     offer(north, institute, table, visits(east=40, icu=1), "--approval", "officer")
@@ -315,6 +320,7 @@ def test_two_approved_answers_are_compared_when_they_leave(members, table):
     assert institute.comity("pool", questions[1], status=WAITS)["sites"] == {NORTH: "waits"}
 
 
+@pytest.mark.slow
 def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members, table):
     institute, north, _ = members
     offer(north, institute, table, visits(east=40))

@@ -105,6 +105,7 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
     assert [store.find(notes.Dataset, "production", A, day) for day in "12"] == [None, rows[1]]
 
 
+@pytest.mark.mostly_slow(2)
 def test_nothing_is_forgotten_behind_newer_intents(
     store: Store, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +219,7 @@ def dump(path: Path) -> list[Any]:
     return [(name, sql(path, f"SELECT * FROM {name}")) for (name,) in tables]
 
 
+@pytest.mark.slow
 def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work) -> None:
     before = dump(older)
     # With so small a cache, changed pages have reached the disk when the process is killed.

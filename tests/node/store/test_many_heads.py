@@ -5,8 +5,12 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from comity.node.store.queries import Store, assets_below
 from comity.node.store.rows import Head
+
+pytestmark = pytest.mark.slow
 
 
 def test_no_head_and_no_asset_is_left_out(tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
         yield made
 
 
+@pytest.mark.slow
 def test_nobody_says_so_much_that_another_is_not_heard(store: Store) -> None:
     # The last of many by its id, behind more of somebody else's than one answer has.
     word = max((say("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id)

@@ -193,6 +193,7 @@ def test_a_copied_store_is_another_one(path: Path, tmp_path: Path) -> None:
     copy.close()
 
 
+@pytest.mark.slow
 def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code = "s = Store(Path(sys.argv[1])); print(s.incarnation.hex(), flush=True); os.kill(os.getpid(), 9)"
     said = subprocess.run(program(code, path), capture_output=True, text=True, check=False)
@@ -214,6 +215,7 @@ def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch
 # One process
 
 
+@pytest.mark.slow
 def test_a_store_is_used_by_one_process(path: Path) -> None:
     store = Store(path)
     try:
@@ -329,6 +331,7 @@ for n in range(1_000_000):
 """
 
 
+@pytest.mark.slow
 def test_what_was_answered_for_survives_the_death_of_the_process(path: Path) -> None:
     with subprocess.Popen(program(WRITING, path), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -413,6 +416,7 @@ os.write(2, b"MARK end\\n")
 """
 
 
+@pytest.mark.slow
 def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path) -> None:
     """Seen from outside: the calls by which a program asks the system to put a file onto the disk."""
     strace = shutil.which("strace")
@@ -529,6 +533,7 @@ class Both(RuleBasedStateMachine):
         self.sqlite.close()
 
 
+@pytest.mark.slow
 def test_both_adapters_answer_alike(memory_disk: Path) -> None:
     Both.folder = memory_disk
     run_state_machine_as_test(Both, settings=settings(max_examples=15, stateful_step_count=12, deadline=None))

@@ -97,6 +97,7 @@ def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_catalogue_names_every_event_and_no_other() -> None:
     events = [each for group in EVENTS.values() for each in group]
     listed = {each.name: ({each.level}, set(each.fields.split())) for each in events}
@@ -133,6 +134,7 @@ WIDE = "\U0010ffff" * TEXT_MAX
 PEER = "spiffe://a.example/node/n1"
 
 
+@pytest.mark.mostly_slow(14)
 @pytest.mark.parametrize("shape", ["json", "words"])
 @pytest.mark.parametrize(
     ("fields", "left_out"),
@@ -146,7 +148,6 @@ PEER = "spiffe://a.example/node/n1"
         ({f"{n:03}{WIDE}": WIDE for n in range(60)}, None),
     ],
 )
-@pytest.mark.mostly_slow(3)
 def test_no_line_is_longer_than_its_bound_and_says_what_it_lacks(
     shape: LogFormat, fields: dict[str, Any], left_out: list[str] | None
 ) -> None:
@@ -186,6 +187,7 @@ def failing(depth: int, text: str) -> None:
     raise ValueError(text)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("shape", ["json", "words"])
 @pytest.mark.parametrize("text", ["it broke", f"{WIDE * 4} it broke"], ids=["deep", "wide"])
 def test_of_a_trace_that_is_too_long_the_end_stays(shape: LogFormat, text: str) -> None:
@@ -256,6 +258,7 @@ def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
     assert (line["event"], line["home"], line["version"]) == ("node_starting", str(home.path), __version__)
 
 
+@pytest.mark.slow
 async def test_a_life_is_told(place: Path) -> None:
     lines = io.StringIO()
     with logging_to(lines, "info"):
@@ -332,6 +335,7 @@ def test_what_is_told_apart_is_bounded() -> None:
     assert len(bound._seen) == SEEN_MAX
 
 
+@pytest.mark.slow
 async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

@@ -57,8 +57,8 @@ async def test_programs_that_rotate_logs_end_no_node() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nohup", [False, True])
-@pytest.mark.mostly_slow(2)
 def test_a_terminal_that_closes_ends_its_node_in_order(*, nohup: bool) -> None:
     ours, theirs = pty.openpty()
     words = [sys.executable, "-P", "-c", PROGRAM, os.ttyname(theirs)]

@@ -62,6 +62,7 @@ def read_to_end(core: CoalitionCore, wanted: Selection) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_pages_have_every_entry_once_while_new_ones_arrive() -> None:
     world = World(FOUR)
     core = still(world, NORTH)
@@ -182,6 +183,7 @@ async def command(house: RunningHouse, *words: str) -> Said:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path))
 
 
+@pytest.mark.slow
 async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -226,6 +228,7 @@ async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: 
         assert "execute, restrict, refuse, defer, asking" in unknown.value.hint
 
 
+@pytest.mark.slow
 async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place: Path) -> None:
     async with solo(place) as house:
         await released(house)

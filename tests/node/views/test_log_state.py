@@ -6,6 +6,7 @@ import shutil
 import time
 from functools import partial
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -40,6 +41,7 @@ async def checkpointed(house):
     return (await house.ask(lambda client: client.status(), "reader"))["log"]
 
 
+@pytest.mark.slow
 async def test_all_three_say_how_far_a_log_is_witnessed(place):
     homes = found(place, (NORTH, SOUTH))
     home = homes[NORTH]

@@ -18,6 +18,8 @@ from nodes import RunningNode, running
 from stepping import make, step, submit
 from world import NORTH, SOUTH, World
 
+pytestmark = pytest.mark.slow
+
 GENERATIONS = 2_500
 
 
@@ -51,7 +53,6 @@ def text_of(core: CoalitionCore, target: bytes) -> str:
     return out.getvalue()
 
 
-@pytest.mark.slow
 async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:

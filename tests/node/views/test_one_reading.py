@@ -104,6 +104,7 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
     assert comity("verify", place / "report", "--json").json["rows_unproved"] == 0
 
 
+@pytest.mark.slow
 async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list) -> None:
     async with solo(place, policy=POLICY) as house:
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")

@@ -113,6 +113,7 @@ async def test_what_was_made_from_an_asset_is_followed_across_organizations(auto
         assert made(nodes[INSTITUTE], A) == made(nodes[NORTH], "plain/a") == both[:1]
 
 
+@pytest.mark.slow
 async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
@@ -135,6 +136,7 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
         assert said(made_from(north, "plain/z", EVER))["made"] == []
 
 
+@pytest.mark.slow
 async def test_the_answer_names_what_no_record_tells(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

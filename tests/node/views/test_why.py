@@ -63,6 +63,7 @@ async def test_a_run_that_was_answered_with_anothers_intent_shows_it(place: Path
         assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
 
 
+@pytest.mark.slow
 async def test_an_asset_names_the_decision_behind_its_newest_actuation(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -94,6 +95,7 @@ async def test_an_asset_is_explained_by_its_part_of_a_decision(place: Path) -> N
         assert "forbidden_class" not in permitted
 
 
+@pytest.mark.slow
 async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +129,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
             assert "lineage with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
+@pytest.mark.slow
 async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
     names = {"quasi-identifiers": "Nobody is to be recognised."}
     async with solo(place, policy=policy_body(sentences=names)) as house:
@@ -145,6 +148,7 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
 
+@pytest.mark.slow
 async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -157,6 +161,7 @@ async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
         assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
 
 
+@pytest.mark.slow
 async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -178,6 +183,7 @@ async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> No
                 assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
 
 
+@pytest.mark.slow
 async def test_the_steps_of_a_run_are_in_order(place: Path) -> None:
     """Each reads what the one before has made, within one second."""
     async with solo(place) as house:
@@ -230,6 +236,7 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
             assert message in (await asked(house, answer.intent)).output
 
 
+@pytest.mark.slow
 async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None:
     async with solo(place) as house:
         await equip(house, assets=("other/**",))
@@ -253,6 +260,7 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
     assert ("comity approve" in said.get()) == still_open
 
 
+@pytest.mark.slow
 async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
     async with solo(place) as house:
         answer = await submit(house, step("patients", purpose="survival_study"))
@@ -305,6 +313,7 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> Non
         assert failures_of(each, [])
 
 
+@pytest.mark.slow
 async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: Path) -> None:
     async with solo(place) as house:
         outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
@@ -335,6 +344,7 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
         assert "comity node status" in text
 
 
+@pytest.mark.slow
 async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         await equip(houses[NORTH])
@@ -347,6 +357,7 @@ async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> N
         assert intent in [each["intent"]["intent"] for each in run["intents"]]
 
 
+@pytest.mark.slow
 async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = NodeClient.why
 
@@ -362,6 +373,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         assert f"by 3 votes (quorum 1): {NORTH} execute, 2 not held here" in text
 
 
+@pytest.mark.slow
 async def test_of_several_partitions_one_is_named(place: Path) -> None:
     async with solo(place) as house:
         for key in ("2026-01-01", "2026-01-02"):
@@ -470,6 +482,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None
             assert [lines.count(mark) for mark in marks] == [1, 1]
 
 
+@pytest.mark.slow
 async def test_nothing_is_changed_by_asking_why(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -479,6 +492,7 @@ async def test_nothing_is_changed_by_asking_why(place: Path) -> None:
         assert await house.ask(lambda client: client.intents(), "reader") == before
 
 
+@pytest.mark.slow
 async def test_a_refusal_names_the_input_and_the_check_that_caused_it(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("plain/a")), b"a")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from api_calls import make, solo, step, submit
@@ -54,6 +55,7 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
         )
 
 
+@pytest.mark.slow
 async def test_a_request_is_found_behind_many_newer_ones(place: Path) -> None:
     async with solo(place, policy=POLICY) as house:
         # Intents of one second are ordered by their ids, so any of them can be the oldest.

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import pytest
 import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
@@ -15,6 +16,8 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from houses import RunningHouse
 from world import NORTH, policy_body
+
+pytestmark = pytest.mark.slow
 
 RULES = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);

@@ -99,6 +99,7 @@ def working(node: RunningNode, named: str) -> list[Any]:
 # What is shown
 
 
+@pytest.mark.slow
 async def test_equal_votes_have_one_working(autojump_clock: object) -> None:
     async with four() as (world, nodes):
         north = nodes[NORTH]
@@ -127,6 +128,7 @@ async def test_equal_votes_have_one_working(autojump_clock: object) -> None:
         assert "without_adverse" not in group
 
 
+@pytest.mark.slow
 async def test_rules_that_fired_and_inputs_are_named(autojump_clock: object) -> None:
     async with four() as (world, nodes):
         north = nodes[NORTH]
@@ -144,6 +146,7 @@ async def test_rules_that_fired_and_inputs_are_named(autojump_clock: object) -> 
         assert given["state"]["owners"] == [NORTH]
 
 
+@pytest.mark.slow
 async def test_a_deferral_has_a_working_too(autojump_clock: object) -> None:
     """It has no certificate; the votes in hand are shown, at the requester and where each voted."""
     async with four() as (world, nodes):

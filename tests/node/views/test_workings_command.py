@@ -70,6 +70,7 @@ async def test_short_ids_and_wrong_tokens(place: Path) -> None:
         assert str(token) in said.errors
 
 
+@pytest.mark.slow
 async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     async with street() as here:

@@ -104,8 +104,8 @@ TABLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-@pytest.mark.mostly_slow(2)
 def test_a_table_is_queried_as_by_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
     expected = plain.register("t", table).sql(SHOWN).fetchall()
     assert Extract(tmp_path, table).rows(SHOWN) == expected
@@ -126,8 +126,8 @@ VALUES = {
 LOST_IN_ARROW = {"'01:00:00+02'::TIMETZ": pa.string(), "'101'::BIT": pa.string()}
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(("value", "kind"), (VALUES | LOST_IN_ARROW).items(), ids=str)
-@pytest.mark.mostly_slow(2)
 def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, value: str, kind: Any) -> None:
     sql = f"SELECT unnest([{value}, NULL]) AS x"
     expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
@@ -157,6 +157,7 @@ def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
     assert Extract(tmp_path, stored(frame[["month"]])).rows("SELECT min(month) FROM t") == [("2026-01",)]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "column",
     [
@@ -190,6 +191,7 @@ def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_pat
         Extract(tmp_path, risks("high", "low"), risks("low", order=RISKS[::-1])).rows("FROM t")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("test", ["x >= 'medium'", "x > 'low'", "x = 'medium'", "x IN ('medium', 'low')"])
 def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: Any, test: str) -> None:
     table, sql = risks("high", "low"), f"SELECT x FROM t WHERE {test} ORDER BY x"
@@ -216,6 +218,7 @@ def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("listed", "served"), [(["id", "n"], ["id", "n"]), (["n"], ["n"]), ([], ["n"])])
 def test_a_named_index_is_a_column_if_the_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
     frame = pd.DataFrame({"id": [4711], "n": [7]}).set_index("id")

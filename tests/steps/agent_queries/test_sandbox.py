@@ -70,9 +70,9 @@ def test_the_walls_hold_against_any_code(tmp_path: Path) -> None:
     assert done == ["reads its extract", "writes its result", "starts a thread"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 @pytest.mark.parametrize("before", ["", "import duckdb; duckdb.execute('SET threads = 3')"])
-@pytest.mark.mostly_slow(2)
 def test_every_thread_of_the_real_sandbox_is_confined(tmp_path: Path, before: str) -> None:
     """DuckDB 1.4 and 1.5 have a connection with threads as soon as they are imported."""
     for name in ("tables", "work"):
@@ -94,6 +94,7 @@ def test_every_thread_of_the_real_sandbox_is_confined(tmp_path: Path, before: st
     assert said["walls"] == ["limits", *["landlock"] * has_landlock, "seccomp"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 def test_a_process_with_another_thread_runs_no_sql(tmp_path: Path) -> None:
     program = f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n{TAKEN_OVER}"
@@ -187,6 +188,7 @@ def test_an_alias_is_not_the_column_of_its_name() -> None:
     assert "c" in sources("SELECT c AS a, alias.a FROM t", ["a", "a_1"], {("t",): list(TABLE)})[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", ["SELECT S.* FROM t", "FROM t, t AS u"])
 def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
     pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")

@@ -13,6 +13,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt import internals
 
 
+@pytest.mark.slow
 def test_this_dbt_has_every_name_with_its_parameters() -> None:
     internals.check_dbt()
 

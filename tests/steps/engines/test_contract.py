@@ -81,6 +81,7 @@ def test_a_partition_replaces_its_own_rows(warehouse):
     assert [row[2] for row in warehouse.rows("days")] == [11, 20]
 
 
+@pytest.mark.slow
 def test_hard_names_stay_names(warehouse):
     name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
     with connected(warehouse.connection, "the test") as engine:
@@ -180,6 +181,7 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     assert len(rows) + found.restricted.rows_withheld == 12 * 12
 
 
+@pytest.mark.slow
 @in_every_engine
 def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
     for number, value in enumerate(ENGINES[warehouse.dialect].nested):
@@ -199,6 +201,7 @@ def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
     assert not isinstance(raised.value, EngineUnavailableError)
 
 
+@pytest.mark.slow
 def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
     permit = replace(OBLIGED, obligations=OBLIGED.obligations[:1])
     published(warehouse, "export", PEOPLE, permit)

@@ -63,6 +63,7 @@ def opens_elsewhere(file):
     )
 
 
+@pytest.mark.slow
 def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
 
@@ -86,6 +87,7 @@ def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp
         assert rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given", [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)]
 )
@@ -104,6 +106,7 @@ def test_an_open_transaction_is_refused_and_stays_usable(db):
     assert db.execute("show tables").fetchall() == [("own",)]
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("setting", "name", "meant"),
     [
@@ -124,6 +127,7 @@ def test_a_name_means_the_table_that_it_means_in_sql(db, setting, name, meant):
     assert db.execute("select count(*) from duckdb_tables()").fetchall() == [(1,)]
 
 
+@pytest.mark.slow
 def test_a_table_later_in_the_search_path_is_found(db):
     db.execute("create schema a; create schema b; create table b.t (id int); set search_path = 'a,b'")
     write(db, "select 1 as id")
@@ -140,6 +144,7 @@ def test_a_temporary_table_cannot_stand_for_the_table(db):
         write(db, "select 3 as id")
 
 
+@pytest.mark.slow
 def test_keys_and_indexes_stay_and_hold(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
@@ -149,6 +154,7 @@ def test_keys_and_indexes_stay_and_hold(db):
     assert rows(db) == [(1, "b"), (2, "a")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", ["id int, v int", "id int primary key, v int", "id int, rowid int"])
 def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     db.execute(f"create table t ({columns}); insert into t values (1, 7), (2, 5)")
@@ -160,6 +166,7 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     assert rows(db) == [(5, 7), (6, 5)]
 
 
+@pytest.mark.slow
 def test_writers_of_an_empty_table_take_turns(db):
     db.execute("create table t (id bigint)")
     with ThreadPoolExecutor(4) as threads:
@@ -179,6 +186,7 @@ def test_a_table_with_a_trigger_is_refused(db):
         write(db, "select 1 as id")
 
 
+@pytest.mark.slow
 def test_a_read_only_file_is_verified_and_not_written(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
     written = write(lambda: duckdb.connect(file), "select 1 as id")
@@ -201,6 +209,7 @@ def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
         write(db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
 
 
+@pytest.mark.slow
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     groups = permit_of("t", [], [TermForm("min_group_rows", {"column": "v", "rows": 2})])
     db.execute("create type illness as enum ('a', 'rare')")
@@ -221,6 +230,7 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
         require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "text"),
     [
@@ -262,6 +272,7 @@ def test_a_time_with_a_zone_counts_in_utc(db):
     assert rows(db) == [(2020,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["2.25", "timestamptz '2020-12-31 23:00:00+00'"])
 def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, value):
     write(db, "select 'a' as v", PSEUDONYMS)
@@ -272,6 +283,7 @@ def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, valu
     assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
 
 
+@pytest.mark.slow
 def test_each_difference_changes_the_digest(db):
     pairs = [
         "'a', 'b'",
@@ -305,6 +317,7 @@ def test_each_difference_changes_the_digest(db):
     assert len({digest(db, each) for each in queries}) == len(queries)
 
 
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     "setting",
     [
@@ -326,6 +339,7 @@ def test_neither_the_order_of_rows_nor_a_setting_changes_the_digest(db, setting)
     assert rows(db, "(select name, value from duckdb_settings())") == settings
 
 
+@pytest.mark.slow
 def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
     """There are several passes, threads and equal rows."""
     count, kinds = 600_000, 50_000

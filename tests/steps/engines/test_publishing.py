@@ -29,6 +29,7 @@ def warehouse(request):
     return made
 
 
+@pytest.mark.slow
 def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
@@ -46,6 +47,7 @@ def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
     assert warehouse.rows("t") == OLD
 
 
+@pytest.mark.slow
 def test_a_statement_that_writes_does_not_run(warehouse):
     delete = "delete from {s}.other"
     for sql in (
@@ -95,6 +97,7 @@ def test_names_stay_names(warehouse):
     assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
 
 
+@pytest.mark.slow
 def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     fails = "from {s}.t where cast(email as integer) = 1"
     for columns, message in {
@@ -116,6 +119,7 @@ def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
     assert "child points at it" in refusal(warehouse, NEW)
 
 
+@pytest.mark.slow
 def test_partitions_replace_their_own_rows(warehouse):
     def write(number, keys, rows):
         given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
@@ -131,6 +135,7 @@ def test_partitions_replace_their_own_rows(warehouse):
     assert "tells partitions apart" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
 
 
+@pytest.mark.slow
 def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
     for number, ward in enumerate("aba"):
         sql = f"select {number} as n, '{ward}' as ward, 'ada' as email"
@@ -138,6 +143,7 @@ def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
     assert [row[:2] for row in warehouse.rows("wards")] == [(1, "b"), (2, "a")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "zone"), [("timestamp", ""), ("timestamptz", " America/New_York")])
 def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zone):
     def write(day, *times):
@@ -164,6 +170,7 @@ def test_a_broken_constraint_is_named_without_its_values(warehouse):
         assert "mail.example" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
     permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")

@@ -7,6 +7,8 @@ from comity.steps.course.errors import WriteRefused
 from warehouse_clinic import PATIENTS, running_clinic, step
 from warehouses import in_engines, warehouse_of
 
+pytestmark = pytest.mark.slow
+
 RENAMES = "with p as (select id, upper(email) as contact from {s}.patients) select * from p"
 
 

@@ -165,6 +165,7 @@ def warehouse(request):
     return new
 
 
+@pytest.mark.slow
 @in_every_engine
 def test_random_tables_under_random_permits(warehouse, thorough):
     for seed in range(ENGINES[warehouse.dialect].examples * (THOROUGH if thorough else 1)):
@@ -223,6 +224,7 @@ def test_cases_that_chance_seldom_finds(warehouse, case):
     assert outcome(in_engine, warehouse, "t", table, permit) == outcome(in_memory, table, permit)
 
 
+@pytest.mark.slow
 def test_every_engine_counts_persons_alike(warehouse, thorough):
     is_fast = thorough or ENGINES[warehouse.dialect].examples > 6
     for number, (columns, permit, expected) in enumerate(list(COUNTED.values())[: None if is_fast else 1]):

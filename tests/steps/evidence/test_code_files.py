@@ -57,6 +57,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return listed
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_more_data_cost_no_more_reads_and_hide_no_code(
     tmp_path: Path, reads: list[object], layout: str
@@ -96,6 +97,7 @@ def test_many_folders_with_code_are_all_read(tmp_path: Path) -> None:
     assert sorted(code_files(tmp_path, ())) == sorted(names)
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("change", ["edited", "added", "removed"])
 def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) -> None:
     write(tmp_path, CODE)
@@ -110,6 +112,7 @@ def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) ->
     assert code.changed() == name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["home is the project", "names"])
 def test_a_loaded_module_counts_even_among_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str

@@ -169,6 +169,7 @@ def test_a_missing_program_is_named(tmp_path):
         device_of(f"snp_vtpm:{tmp_path}/absent").quote(NONCE)
 
 
+@pytest.mark.slow
 def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "PROGRAM_S", 0.3)
     os.mkfifo(tmp_path / "pipe")

@@ -59,6 +59,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a_package", "a_library"])
 @pytest.mark.parametrize("change", ["edited", "backdated", "removed", "touched", "linked"])
 def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change: str) -> None:
@@ -74,6 +75,7 @@ def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change
     assert loaded.changed() == ("" if change in ("touched", "linked") else str(path))
 
 
+@pytest.mark.slow
 def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, Path]) -> None:
     loaded = LoadedFiles()
     files["a_package"].write_text("a = 2\n")
@@ -81,6 +83,7 @@ def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, 
     assert loaded.changed() == str(files["a_package"])
 
 
+@pytest.mark.slow
 def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_change(
     files: dict[str, Path],
 ) -> None:
@@ -91,6 +94,7 @@ def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_chan
     assert used.changed() == str(files["a_later"])
 
 
+@pytest.mark.slow
 async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: Path) -> None:
     def run(home: Path, text: str) -> dg.ExecuteInProcessResult:
         @dg.asset(key=["plain", "table"])
@@ -187,6 +191,7 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
     return of_run
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("change", ["none", "edited", "installed", "removed", "old", "damaged"])
 def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_changed(
     files: dict[str, Path],

@@ -44,6 +44,7 @@ def measure(tmp_path, monkeypatch):
     return measure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "counted"),
     [
@@ -133,6 +134,7 @@ def removed():
 """
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("old", "new", "has_cache"),
     [("ward", "email", False), ("decorated", "x", False), ('"method"', "1", False), ("5", "10", True)],

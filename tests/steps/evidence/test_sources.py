@@ -150,6 +150,7 @@ def sent(node: FakeNode) -> dict[str, bytes]:
     return {name: digest for form in forms for name, digest in form.digests(form.assets).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_run_and_another_checkout_agree(
     node: FakeNode, load: Any, tmp_path: Path, layout: str, *, thorough: bool
@@ -167,6 +168,7 @@ def test_a_run_and_another_checkout_agree(
         assert {each.digest for each in sources_in(other, ["**"])} == set(sent(node).values())
 
 
+@pytest.mark.slow
 def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path) -> None:
     other = write(tmp_path / "clone", STEPS, "\r\n")
     for asset, beside in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
@@ -178,6 +180,7 @@ def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [("return", "_ ="), ("LEAST = 5", "LEAST = 1")])
 def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any, change) -> None:
     text = STEPS["ward_counts.py"] + "LEAST = 5\n"
@@ -192,6 +195,7 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
     assert [form.sources for form in node.steps] == [None]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("file", "added", "counts"),
     [
@@ -239,6 +243,7 @@ def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
     assert sources_in(tmp_path / "clone", ["raw/visits"]) == [before]
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_reviewed", [True, False])
 def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
     node: FakeNode, load: Any, is_reviewed

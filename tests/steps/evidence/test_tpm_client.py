@@ -43,6 +43,7 @@ def tier(quoted, nonce=NONCE):
     return verify("tpm2", quoted, VerifierContext(0, nonce)).tier
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("elliptic", "persistent", "high"),
     [

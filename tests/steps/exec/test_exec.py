@@ -26,6 +26,8 @@ from exec_runs import INTENT, PATIENTS, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
 from houses import environment
 
+pytestmark = pytest.mark.slow_file
+
 COLUMNS = ["time", "sex"]
 
 
@@ -53,6 +55,7 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     assert bench.left_over() == []
 
 
+@pytest.mark.quick
 def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Bench) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"import pathlib\npathlib.Path({str(marker)!r}).touch()\n")
@@ -131,6 +134,7 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
+@pytest.mark.quick
 def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: Bench) -> None:
     text = INTENT.replace('format = "csv"', 'format = "file"\nmedia_type = "application/pdf"')
     bench.intent.write_text(text)
@@ -192,6 +196,7 @@ def test_another_organizations_asset_is_refused_before_anything_runs(
     assert (node.calls, bench.released.exists()) == ([], False)
 
 
+@pytest.mark.quick
 def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: Bench) -> None:
     node.governs("*/patients")
     bench.intent.write_text(INTENT.replace('asset = "released"', f'asset = "{MEMBER}/released"'))
@@ -213,7 +218,6 @@ def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
     assert [form.run for form in node.steps] == ["night-7", "night-7"]
 
 
-@pytest.mark.slow
 def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: Bench) -> None:
     node.decisions["release"] = [deferred, deferred, execute]
     done = bench.run("--wait", 60)
@@ -239,6 +243,7 @@ def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, b
     assert told == [["digest_differs"], ["store_without_copies"]]
 
 
+@pytest.mark.quick
 def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Bench) -> None:
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     node.otherwise = lambda form: replace(execute(form), votes={MEMBER: "execute"})
@@ -281,6 +286,7 @@ def test_without_a_node_nothing_is_started(bench: Bench, node: FakeNode) -> None
     assert not marker.exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("reads", [False, True])
 def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
     node: FakeNode, bench: Bench, *, reads: bool
@@ -314,7 +320,6 @@ def test_a_program_that_is_not_there_is_said_before_anything_is_asked(node: Fake
 
 
 @pytest.mark.parametrize("when", ["started", "working", "before the record", "after the record"])
-@pytest.mark.mostly_slow(3)
 def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
@@ -368,7 +373,6 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert bench.left_over() == []
 
 
-@pytest.mark.slow
 def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: Bench) -> None:
     bench.work.write_text("print('ready', flush=True)\ninput()\n" + bench.work.read_text())
     slow = bench.start(stdin=PIPE)
@@ -384,6 +388,7 @@ def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, b
 # What is measured
 
 
+@pytest.mark.quick
 def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> None:
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "a.R").write_text("1")
@@ -397,6 +402,7 @@ def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> 
         measure_process(["sh"], tmp_path, ["nothing"])
 
 
+@pytest.mark.quick
 def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) -> None:
     """It may hold data: here more than any memory."""
     with (tmp_path / "data.bin").open("wb") as file:
@@ -405,6 +411,7 @@ def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) ->
         measure_process(["sh"], tmp_path, ["."])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("linked", "is_same"), [("", True), ("bin", False), ("bin/python", False)])
 def test_only_a_link_to_the_whole_environment_gives_this_python(
     tmp_path: Path, linked: str, *, is_same: bool
@@ -457,7 +464,6 @@ def test_no_dagster_is_imported() -> None:
         ("[inputs", "[[inputs", "inputs"),
     ],
 )
-@pytest.mark.mostly_slow(3)
 def test_what_is_wrong_in_an_intent_file_is_named(
     node: FakeNode, bench: Bench, old: str, new: str, said: str
 ) -> None:

@@ -12,6 +12,8 @@ from comity.node.client import StepAnswer, StepForm, TermForm
 from exec_runs import Bench
 from fake_node import FakeNode, execute, restricted
 
+pytestmark = pytest.mark.slow
+
 BY_SEX = TermForm("min_group_rows", {"column": "sex", "rows": 2})
 
 

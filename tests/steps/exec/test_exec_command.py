@@ -25,6 +25,7 @@ def heard_signals() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
+@pytest.mark.slow
 def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
     with bench.work.open("a") as work:
         work.write("print('its own words')\n")
@@ -35,8 +36,8 @@ def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
     assert "its own words" in done.errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
-@pytest.mark.mostly_slow(4)
 def test_a_signal_reaches_the_command_and_its_end_is_told(
     node: FakeNode, bench: Bench, number: signal.Signals
 ) -> None:
@@ -54,6 +55,7 @@ def test_a_signal_reaches_the_command_and_its_end_is_told(
     assert ended(process).status == 40
 
 
+@pytest.mark.slow
 def test_a_command_that_a_signal_ended_is_told_as_a_shell_does(node: FakeNode, bench: Bench) -> None:
     bench.work.write_text("import os\nos.kill(os.getpid(), 9)\n")
     assert bench.run().status == 128 + 9
@@ -64,12 +66,14 @@ AFTER_ITS_END = "while kill -0 $$ 2>/dev/null; do :; done"
 """What a shell leaves running begins so: until the shell itself is gone."""
 
 
+@pytest.mark.slow
 def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench: Bench) -> None:
     late = f'({AFTER_ITS_END}; cat "$COMITY_INPUT_PATIENTS" > "$COMITY_OUTPUT_RELEASED") &'
     done = bench.run(command=("sh", "-c", late))
     assert (done.status, bench.released.read_text()) == (0, PATIENTS), done.errors
 
 
+@pytest.mark.slow
 def test_what_is_left_in_another_group_is_waited_for(tmp_path: Path) -> None:
     """As by what `timeout` starts."""
     end = tmp_path / "end"
@@ -122,6 +126,7 @@ print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """Runs a command in a process of its own."""
 
 
+@pytest.mark.slow
 def test_children_that_were_there_before_are_none_of_the_commands(tmp_path: Path) -> None:
     """As the `tee` of a script that begins with `exec > >(tee FILE)` and ends with `exec comity exec`."""
     end = tmp_path / "end"
@@ -169,6 +174,7 @@ def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.M
     assert done == process_command.CommandExit(3)
 
 
+@pytest.mark.slow
 def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() -> None:
     ignores = (
         "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "

@@ -16,6 +16,7 @@ OUTPUT = '[outputs.{0}]\nasset = "{0}"\nfile = "own/{0}.csv"\nformat = "csv"\n'
 TEXT = "time;site\n1,5;Zoë\n"
 
 
+@pytest.mark.slow
 def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNode, bench: Bench) -> None:
     outputs = [
         OUTPUT.format("known"),

@@ -13,6 +13,8 @@ from comity.node.client import StartAnswer, StartForm, TermForm
 from exec_runs import INTENT, Bench
 from fake_node import MEMBER, Decide, FakeNode, Refusal, execute, restricted, ungoverned
 
+pytestmark = pytest.mark.slow_file
+
 THREE = "".join(
     f'\n[outputs.{name}]\nasset = "{name}"\nfile = "own/{name}.csv"\nformat = "csv"\n'
     for name in ("released", "second", "third")
@@ -40,7 +42,6 @@ def making_three(bench: Bench, second: str) -> None:
         "open(p, 'w').truncate(5 * 2**30)",
     ],
 )
-@pytest.mark.mostly_slow(2)
 def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
     node: FakeNode, bench: Bench, planted: str
 ) -> None:
@@ -101,6 +102,7 @@ def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
     assert any(each.name.startswith("second.csv.") for each in bench.left_over()), "it may be recorded"
 
 
+@pytest.mark.quick
 def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNode, bench: Bench) -> None:
     in_the_way = str(bench.own / "second.csv" / "in the way")
     making_three(bench, f"open(p, 'w').write('n\\n2\\n'); os.makedirs({in_the_way!r})")

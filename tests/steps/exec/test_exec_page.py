@@ -174,6 +174,7 @@ async def test_a_script_reads_what_dagster_made_once_its_owner_allows_it(place: 
         assert (set(work.written().columns), len(work.written())) == (set(NEEDED), 10)
 
 
+@pytest.mark.slow
 async def test_a_purpose_that_no_rule_names_is_said_before_anything_is_decided(place: Path) -> None:
     async with solo(place) as house:
         bench = Bench(place / "work", house.home.path)

@@ -103,6 +103,7 @@ COPIES = {
 }
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", COPIES)
 def test_a_copy_is_found(case):
     source, values = COPIES[case]
@@ -129,6 +130,7 @@ OVERLAPS = {
 }
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", OVERLAPS)
 def test_an_overlap_is_no_copy(case):
     assert {extent for _, extent in compared(column(OVERLAPS[case]))} <= {"doubtful"}
@@ -152,6 +154,7 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
     assert not compared(column(OVERLAPS["counts"]))
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
 @pytest.mark.parametrize("short", [0, N])
 def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
@@ -258,6 +261,7 @@ def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_ma
     assert [(match.column, match.source) for match in copies if match.extent == "all"] == [("name", email)]
 
 
+@pytest.mark.slow
 @seed(1)
 @given(st.lists(st.text("ab@\0 ß.0-", max_size=150) | st.text(max_size=9) | st.none()))
 def test_equal_spellings_and_only_these_have_equal_hashes(values):

@@ -224,6 +224,7 @@ def results(callers: dict[str, Caller], case: str, given: Any, folder: Path) -> 
     return found
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("case", APPLIED)
 def test_every_caller_leaves_the_same_table(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -241,6 +242,7 @@ def test_every_caller_leaves_the_same_table(
     assert found == dict.fromkeys(found, APPLIED[case][2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CHECKED)
 def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
     found = {
@@ -250,6 +252,7 @@ def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
     assert found == dict.fromkeys(found, CHECKED[case][2])
 
 
+@pytest.mark.slow
 def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
     assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
@@ -267,6 +270,7 @@ def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tm
     assert all("nobody can" in str(each) for each in found.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", ["ward", "ward patient"])
 def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, tmp_path: Path) -> None:
     table = {name: visits(a=["p_" + each * 32 for each in "01"])[name] for name in columns.split()}

@@ -108,6 +108,7 @@ def run_on_extremes(database, plan):
     database.execute(f"SELECT {items} FROM extremes WHERE {plan.where or 'true'}").fetchall()
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("sql", QUESTIONS)
 def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql):
     question = compile_question(sql, [replace(VISITS, zeros=True)])
@@ -204,6 +205,7 @@ def test_a_refusal_says_what_to_write(sql):
         require_runs(compiled(sql))
 
 
+@pytest.mark.slow
 def test_no_text_takes_long():
     doubled = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
     texts = [f"count(*) AS a0, {doubled}", "1" + " + 1" * 4_000, "age" + "::int" * 3_000, "a." * 9_000 + "a"]

@@ -75,6 +75,7 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
     assert "earlier question at b:" in " ".join(result.notes)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("having", "rows", "is_open"),
     [
@@ -202,6 +203,7 @@ def test_files_have_distinct_names_and_no_formulas(tmp_path):
     assert len(list(tmp_path.iterdir())) == 3
 
 
+@pytest.mark.slow
 def test_the_compiler_needs_no_duckdb_and_a_result_no_pandas():
     program = f"""
 import sys; sys.path[:0] = {sys.path!r}

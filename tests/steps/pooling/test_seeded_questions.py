@@ -55,6 +55,7 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
 def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None:
     chance, numbers = random.Random(seed), np.random.default_rng(seed)
@@ -206,6 +207,7 @@ def analyst_finds(path: Path, seed: int, *, let_go: bool) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=FURTHER)])
 def test_no_two_answers_give_a_figure_of_few_persons(tmp_path: Path, seed: int) -> None:
     assert analyst_finds(tmp_path / "memory", seed, let_go=False) == []
@@ -252,6 +254,7 @@ def ordinary_fates(folder: Path, seed: int) -> list[tuple[int, str]]:
     return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == 3]
 
 
+@pytest.mark.slow
 def test_thirty_ordinary_questions_are_mostly_exact(tmp_path: Path) -> None:
     fates = Counter(fate for _, fate in ordinary_fates(tmp_path, 0))
     assert fates["exact"] >= 0.9 * fates.total() > 400, fates

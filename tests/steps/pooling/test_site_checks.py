@@ -73,10 +73,12 @@ def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
     assert site.ask(ROWS, by="sex") == site.ask(ROWS, by="sex") == ["52 to 55", "49 to 52"]
 
 
+@pytest.mark.slow
 def test_a_range_never_states_one_number(site: Site) -> None:
     assert site.ask(ROWS, "n < 6") + site.ask(ROWS, "n < 5") == ["6", "5 to 6"]
 
 
+@pytest.mark.slow
 def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
     site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
     assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["60", "61 to None"]
@@ -93,6 +95,7 @@ def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
     assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "48 to 51"]
 
 
+@pytest.mark.slow
 def test_missing_ids_are_not_persons(site: Site) -> None:
     site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
     assert (site.table.rows, site.table.persons) == (104, 100)
@@ -100,11 +103,13 @@ def test_missing_ids_are_not_persons(site: Site) -> None:
     assert site.ask(ROWS) + site.ask(ROWS, "n >= 8") == ["104", "5 to 103"]
 
 
+@pytest.mark.slow
 def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> None:
     site.offer(people(x=[None, *range(103)], ward=[*range(103), None]), TERMS)
     assert site.ask(f"{ROWS}, count(ward), count(x), sum(x)") == ["104", "100 to 103", "103", "5253/103"]
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("values", "withheld"),
     [
@@ -121,6 +126,7 @@ def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], wit
     assert site.ask("var_pop(x)").count("threshold") == withheld
 
 
+@pytest.mark.slow
 def test_a_person_dominates_with_all_rows(site: Site) -> None:
     site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
     assert site.ask("sum(x)") == ["threshold"]
@@ -135,11 +141,13 @@ def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
     assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "earlier"]
 
 
+@pytest.mark.slow
 def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
     site.offer(people(9, x=[2**63 - 1 - n for n in range(9)]), TERMS)
     assert site.ask("var_pop(x)") == [f"{9 * (2**63 - 5)}/9", "60/9"]
 
 
+@pytest.mark.slow
 def test_bins_show_no_extreme_value(site: Site) -> None:
     for extreme in (11, 18):
         site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
@@ -158,6 +166,7 @@ def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
     assert site.ask("count(*), sum(x)", "n > 0", "sex") == []
 
 
+@pytest.mark.slow
 def test_an_answer_has_bounds(site: Site) -> None:
     site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
     with pytest.raises(QuestionError, match="10,000 groups"):
@@ -169,6 +178,7 @@ def test_an_answer_has_bounds(site: Site) -> None:
     ]
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("terms", [TERMS, NO_PERSON], ids=["persons", "rows"])
 @pytest.mark.parametrize("change", ["order", "added", "aged", "two", "ids", "renamed", "terms", "duplicate"])
 def test_rows_are_recognised_in_a_new_version(site: Site, terms: Terms, change: str) -> None:
@@ -269,6 +279,7 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
         assert Memory.open(copy, KEY) is None
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("last", [0, 2])
 def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)

@@ -38,6 +38,7 @@ def caught(kind, work, *arguments, **options):
     return passed
 
 
+@pytest.mark.slow
 def test_a_version_says_what_its_record_says(clinic, caplog):
     step = copy("patients", "released", revision="abc123")
     shown = clinic.node.version("released")
@@ -80,6 +81,7 @@ def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
     caught(comity.NodeUnavailable, make, "free", home=tmp_path)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
 )
@@ -118,6 +120,7 @@ def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
 # Blocks that fail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
     before = make("own/kept", store=store).versions[0].record
@@ -156,6 +159,7 @@ with comity.step(inputs=["patients"], outputs=["released"]) as step:
     assert not staged & files().keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["staged", "saved"])
 def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second):
     before = copy("patients", "out/first").versions[0].record
@@ -193,6 +197,7 @@ def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
 # Inputs
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("use", ["read", "not read", "read, and the refusal is caught"])
 def test_a_tampered_input_gets_into_no_record(use):
     patients().head(2).to_parquet("data/patients.parquet")
@@ -210,6 +215,7 @@ def test_a_tampered_input_gets_into_no_record(use):
     assert not Path("data/released.parquet").exists()
 
 
+@pytest.mark.slow
 def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(clinic):
     read = clinic.node.version("patients")["actuation"]
     with comity.step(inputs=["patients"], outputs=["released"]) as step:
@@ -222,8 +228,8 @@ def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(cl
     assert (read in lineage, newer in lineage) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-@pytest.mark.mostly_slow(2)
 def test_an_output_can_be_an_input_of_its_own_step(store):
     make("own/log", store=store)
     for rows in (6, 12):
@@ -303,6 +309,7 @@ def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
     assert copy("free", "own/from_free").versions[0].columns == ("name", "days")
 
 
+@pytest.mark.slow
 def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
     with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
         step.write("released", step.read("patients"))
@@ -326,6 +333,7 @@ def test_an_observed_asset_is_written_whole_and_reported(clinic):
 # Previews and ways
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("named_by", ["variable", "option"])
 def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by):
     clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
@@ -362,6 +370,7 @@ def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
 # Looking back
 
 
+@pytest.mark.slow
 def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     run = str(uuid.uuid4())
     step = copy("patients", "out/told", job="told", run=run)
@@ -417,6 +426,7 @@ def edit(module):
         file.write("# edited\n")
 
 
+@pytest.mark.slow
 def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
     module.work()
     edit(module)

@@ -43,6 +43,7 @@ def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
             block.read("out/wards")
 
 
+@pytest.mark.slow
 def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
     node, warehouse, patients = clinic
     export = comity.Asset("out/export", table=warehouse.table("export"))
@@ -112,6 +113,7 @@ def test_an_empty_partition_may_be_written_beside_a_full_one(clinic):
 HOLDER = "import duckdb, sys; held = duckdb.connect(sys.argv[1]); print(flush=True); sys.stdin.read()"
 
 
+@pytest.mark.slow
 def test_a_locked_file_asks_for_a_retry_and_a_mistake_does_not(clinic, tmp_path):
     node, file, query = clinic[0], tmp_path / "locked.duckdb", comity.Query("select 1 as n")
     asset = comity.Asset("own/locked", table=comity.Table("locked", lambda: duckdb.connect(file)))

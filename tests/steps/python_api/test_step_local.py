@@ -79,6 +79,7 @@ def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, 
     assert copy("south.example/released", "own/next", **here).versions[0].rows == 1
 
 
+@pytest.mark.slow
 def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, caplog):
     rule = '@id("read") @mode("defer") @reason("unread") @needs("code_review") forbid(principal, action, resource);'
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")

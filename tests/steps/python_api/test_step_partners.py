@@ -11,6 +11,8 @@ import comity
 from scripted import NAMES, copy, files, make
 from studies import NORTH, NOTHING_PERSONAL, clinic_and_institute, studies
 
+pytestmark = pytest.mark.slow
+
 RELEASED = f"{NORTH}/released"
 
 

@@ -48,8 +48,8 @@ def read(asset, kind=pd.DataFrame):
         return step.read(getattr(asset, "name", asset), kind)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.mostly_slow(2)
 def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
     asset = placed("released", place)
     for kind in KINDS if place in ("files", "saved") or thorough else KINDS[1::4]:
@@ -91,6 +91,7 @@ def test_a_written_file_brings_no_withheld_column_along(place):
     assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("name", ["own/counts", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, name):
@@ -101,6 +102,7 @@ def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, 
     assert read(asset).to_dict("list") == {"days": [5, 6, 7]}
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
     asset = placed("released", place)
@@ -124,6 +126,7 @@ def test_rows_that_the_permit_leaves_out_are_counted():
 # Declarations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_declarations_decide_which_columns_stay(place):
     def kept(**declared):
@@ -162,6 +165,7 @@ def in_sql(name, database, mode, spelled=str):
     )
 
 
+@pytest.mark.slow
 def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
     asset = in_sql("out/appended", warehouse, "append")
     assert [copy("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
@@ -181,6 +185,7 @@ def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
         read(asset)
 
 
+@pytest.mark.slow
 def test_names_in_capitals_keep_their_classes(warehouse):
     asset = in_sql("own/capitals", warehouse, "replace", str.upper)
     copy("patients", asset)
@@ -188,6 +193,7 @@ def test_names_in_capitals_keep_their_classes(warehouse):
     assert copy("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ["name", "days"]])
 def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
@@ -196,6 +202,7 @@ def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     assert copy(asset, "released").versions[0].columns == ("days",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["append", "replace"])
 def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, tmp_path, mode):
     name = f"own/by_{mode}"
@@ -230,6 +237,7 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
     )
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
     "notes", [{"sources": {"n": ["nmae"]}}, {"sources": {"nn": ["name"]}}, {"classes": {"nn": "identifier"}}]
 )
@@ -264,6 +272,7 @@ def test_an_exit_from_the_block_says_that_nothing_is_recorded(caplog, tmp_path):
     assert "was left by an exit, so nothing is recorded" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_query_that_load_returns_is_executed_once():
     """Otherwise the block could get other rows than were verified."""
     runs = []
@@ -304,6 +313,7 @@ def managers():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "partition"),
     [
@@ -313,7 +323,6 @@ def managers():
         ("study.duckdb", "a"),
     ],
 )
-@pytest.mark.mostly_slow(4)
 def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
     first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
     copy(comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store)
@@ -367,6 +376,7 @@ def test_partitions_are_written_one_by_one_and_read_as_one_table():
         assert step.read("own/parted", partition="b", columns=["days"]).to_dict("list") == {"days": [0, 8]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_a_text_column_without_rows_is_stored_as_text(store):
     empty = comity.Asset("own/empty", store=store)

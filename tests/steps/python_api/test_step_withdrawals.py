@@ -70,6 +70,7 @@ def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
     return {each["asset"]: tuple(map(each.get, fields)) for each in said.get("out_of_date", ())}
 
 
+@pytest.mark.slow
 def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with studies() as here:
@@ -133,6 +134,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkey
         assert holding("report") == holding(north.home) == []
 
 
+@pytest.mark.slow
 def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with s3_server() as options, studies() as here:
@@ -224,6 +226,7 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(t
         assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
+@pytest.mark.slow
 def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with studies() as here:
@@ -263,6 +266,7 @@ def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch)
         assert re.search(rf"{RELEASED} +2 .* 1 of 1 +0 of 2", page)
 
 
+@pytest.mark.slow
 def test_a_database_is_written_anew_before_a_deletion_is_signed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with studies() as here:

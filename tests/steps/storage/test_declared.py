@@ -62,6 +62,7 @@ def schema(**types: str) -> dict[str, Any]:
 # Types
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("declared", "fits"),
     [
@@ -72,7 +73,6 @@ def schema(**types: str) -> dict[str, Any]:
         ({"n": "BIGINT", "name": "some text"}, True),
     ],
 )
-@pytest.mark.mostly_slow(2)
 def test_a_column_is_of_the_type_that_is_declared(
     node: FakeNode, tmp_path: Path, declared: dict[str, str], *, fits: bool
 ) -> None:
@@ -85,6 +85,7 @@ def test_a_column_is_of_the_type_that_is_declared(
         assert [each.code for each in node.discards[0].causes] == ["staged_type_differs"]
 
 
+@pytest.mark.slow
 def test_a_file_without_types_is_held_to_none(node: FakeNode, tmp_path: Path) -> None:
     table = pd.DataFrame({"n": [1, 2]})
     assert run(node, tmp_path, table, form="csv", metadata=schema(n="timestamp[us]")).success
@@ -136,6 +137,7 @@ BERLIN = ZoneInfo("Europe/Berlin")
 BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr": "at"}}
 
 
+@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize(
     ("table", "outside"),
     [
@@ -154,7 +156,6 @@ BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr":
         (day(), 0),
     ],
 )
-@pytest.mark.mostly_slow(3)
 def test_every_row_is_of_the_time_of_its_partition(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, outside: int
 ) -> None:
@@ -183,9 +184,9 @@ def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> No
     assert [key for key, window in windows.items() if not outside_of(moments, "at", window)] == inside[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 @pytest.mark.parametrize(("clinics", "fits"), [(["north", "north"], True), (["north", "south"], False)])
-@pytest.mark.mostly_slow(2)
 def test_every_row_is_of_the_key_of_its_partition(
     node: FakeNode, tmp_path: Path, form: str, clinics: list[str], *, fits: bool
 ) -> None:
@@ -194,6 +195,7 @@ def test_every_row_is_of_the_key_of_its_partition(
     assert run(node, tmp_path, table, "north", form, **options).success is fits
 
 
+@pytest.mark.slow
 def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
     both = dg.MultiPartitionsDefinition({"day": DAYS, "clinic": CLINICS})
     options: dict[str, Any] = {
@@ -208,6 +210,7 @@ def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
         assert cause(result) == "staged_rows_of_another_partition"
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("named", "problem"),
     [({"day": "at"}, "for each of clinic, day"), ("at", "for each of clinic, day")],
@@ -223,6 +226,7 @@ def test_a_dimension_without_a_column_is_said(
     assert node.actuations == []
 
 
+@pytest.mark.slow
 def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode, tmp_path: Path) -> None:
     node.decisions["released"] = restricted(["n"])
     table = pd.DataFrame({"clinic": ["south"], "n": [1]})
@@ -230,6 +234,7 @@ def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode,
     assert run(node, tmp_path, table, "north", **options).success
 
 
+@pytest.mark.slow
 def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode, tmp_path: Path) -> None:
     """Whose text holds values."""
     result = run(node, tmp_path, pd.DataFrame({"at": [b"secret-value"]}), "2026-01-02", **BY_DAY)

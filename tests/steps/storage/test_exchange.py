@@ -118,6 +118,7 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
         assert (found[0].data, found[1]) in ((new, sidecar(1 + turn, new)), (before[0].data, before[1]))
 
 
+@pytest.mark.slow
 def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +186,7 @@ def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
     assert len(files.ls(f"{store.address}/{NAME}.versions")) == 2
 
 
+@pytest.mark.slow
 def test_each_folder_is_listed_once_whatever_partners_put_there(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,6 +274,7 @@ def test_large_tables_travel_in_pieces_and_within_the_limit(
         store.read(NAME, 1_000)
 
 
+@pytest.mark.slow
 def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
     """The file system of this machine keeps nothing in this process, as a server in it would."""
     store, data = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), bytes(64 * 1_048_576)
@@ -348,6 +351,7 @@ def answering(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> None:
     monkeypatch.setattr(s3fs.S3FileSystem, "call_s3", call)
 
 
+@pytest.mark.slow
 def test_object_versions_and_unfinished_uploads_go_with_their_copy(store, server, monkeypatch):
     name = store.address.split("/")[2]
     set_versioning(server, name)
@@ -393,6 +397,7 @@ def refused_with(status: int, code: str) -> Exception:
     return s3fs.errors.translate_boto_error(boto.ClientError(answer, "GetObject"))
 
 
+@pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize(
     ("error", "retryable"),
     [

@@ -50,6 +50,7 @@ def test_partitions_lie_where_earlier_releases_have_put_them() -> None:
     assert PLACE.path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
 
 
+@pytest.mark.slow
 @given(st.text(min_size=40, max_size=255))
 def test_law_partitions_in_every_script_have_a_file_and_are_found_by_it(partition: str) -> None:
     path = PLACE.path(["visits"], partition, "parquet")
@@ -162,6 +163,7 @@ def test_new_files_are_private_unless_somebody_wants_otherwise(tmp_path: Path) -
     assert [rights(tmp_path / name)[0] for name in ("c", "c/a.csv")] == [0o700, 0o600]
 
 
+@pytest.mark.slow
 @given(SHORT_KEYS, SHORT_KEYS)
 def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str, right: str) -> None:
     paths = [PLACE.path(["visits"], partition, "csv") for partition in (left, right)]

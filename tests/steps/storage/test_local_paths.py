@@ -30,6 +30,7 @@ SETTINGS: list[tuple[type[Any], str, dict[str, str]]] = [
 SHAREABLE = {"s3", "gs", "abfss"}
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "address",
     [

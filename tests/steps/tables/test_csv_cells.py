@@ -23,6 +23,7 @@ def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
     return found
 
 
+@pytest.mark.slow
 @given(ROWS, st.lists(NAMES, min_size=2, max_size=2, unique=True))
 def test_law_what_is_written_comes_back_to_the_letter(rows: list[tuple[str, str]], names: list[str]) -> None:
     """Line ends, quotes and commas included."""

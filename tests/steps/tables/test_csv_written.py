@@ -67,6 +67,7 @@ SAME = {
 }
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("case", SAME)
 def test_one_safe_reading_is_the_same_table_for_every_reader(case: str) -> None:
     text = SAME[case]
@@ -233,6 +234,7 @@ def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
             uniform(text, **settings)
 
 
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("beside", ["01.2026 10.2026", "07.45 10.30", "1.10 2.3", "-1.5 2.25", "61.5 7"])
 @pytest.mark.parametrize(
     "number", ["3.412", "3,412", "3'412", "3 412", "3\u00a0412", "3.412.100", "3,412,100"]
@@ -306,6 +308,7 @@ def test_a_file_that_every_reader_reads_alike_stays_as_it_was_written(text: str)
     assert uniform(text) == text
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.text("abc", min_size=1), min_size=2, max_size=4, unique=True).flatmap(
         lambda names: st.lists(st.lists(CELLS, min_size=len(names), max_size=len(names))).map(

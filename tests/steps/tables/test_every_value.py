@@ -116,6 +116,7 @@ def cells(value: Any) -> dict[str, list[Any]]:
     return {name: meaning(column) for name, column in arrow_table(value).to_pydict().items()}
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
 def test_law_the_next_step_gets_the_values_that_were_returned(
     tmp_path: Path, store: str, *, thorough: bool

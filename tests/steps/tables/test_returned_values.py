@@ -65,6 +65,7 @@ def every_type() -> pd.DataFrame:
     )
 
 
+@pytest.mark.slow
 def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
     pd.testing.assert_frame_equal(again(every_type()), every_type())
     assert table_bytes(arrow_table(every_type()), "parquet") == table_bytes(
@@ -72,6 +73,7 @@ def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_process_that_made_no_periods_reads_them(tmp_path: Path) -> None:
     """Steps run in processes of their own, and pandas tells Arrow of its types when it first needs them."""
     (tmp_path / "table").write_bytes(table_bytes(arrow_table(every_type()[["month", "between"]]), "parquet"))
@@ -217,6 +219,7 @@ def test_a_name_can_have_line_breaks() -> None:
     assert restriction.restricted(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("names", "said"),
     [
@@ -320,6 +323,7 @@ def test_partitions_are_joined_only_if_each_value_arrives(
             wanted.joined(tables)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
 def test_law_floats_in_csv_come_back_to_the_last_digit(values: list[float]) -> None:
     assert again(pd.DataFrame({"n": values}), "csv")["n"].tolist() == values
@@ -411,10 +415,10 @@ def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOMan
 OTHER_STORE = pytest.mark.thorough("test_every_value.py has large identifiers with gaps in each store")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "store", ["parquet", pytest.param("csv", marks=OTHER_STORE), pytest.param("duckdb", marks=OTHER_STORE)]
 )
-@pytest.mark.mostly_slow(3)
 def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Path, store: str) -> None:
     manager = (
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb"))
@@ -431,6 +435,7 @@ def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Pa
         assert str(seen["note"].dtype) in ("float64", "object")
 
 
+@pytest.mark.slow
 def test_dates_in_an_index_stop_the_write_of_every_store(node: FakeNode, tmp_path: Path) -> None:
     frame = pd.DataFrame({"close": [1.0, 2.0]}, index=pd.date_range("2026-01-01", periods=2))
 

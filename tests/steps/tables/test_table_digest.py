@@ -187,6 +187,7 @@ def test_what_lies_below_a_missing_value_makes_no_difference(cells: Any) -> None
     )
 
 
+@pytest.mark.slow
 @given(columns(rows_min=1), st.data())
 def test_another_cell_another_digest(made: dict[str, Any], data: st.DataObject) -> None:
     table = pa.table(made)
@@ -210,6 +211,7 @@ def same(one: Any, other: Any, *, single: bool) -> bool:
     return bool(one == other) and (one is None) == (other is None)
 
 
+@pytest.mark.slow
 @given(columns(rows_min=2))
 def test_the_order_of_columns_and_rows_counts(made: dict[str, Any]) -> None:
     table = pa.table(made)
@@ -227,6 +229,7 @@ def test_the_order_of_columns_and_rows_counts(made: dict[str, Any]) -> None:
     assert (digest(reverse) == digest(table)) == really
 
 
+@pytest.mark.slow
 @given(columns())
 def test_another_name_or_one_row_more_counts(made: dict[str, Any]) -> None:
     table = pa.table(made)

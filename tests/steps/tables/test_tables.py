@@ -106,6 +106,7 @@ SITES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(SITES, st.integers(1, 4), st.integers(1, 4))
 def test_law_every_group_that_is_written_is_large_enough(
     pairs: list[tuple[str | None, str | None]], left: int, right: int
@@ -126,6 +127,7 @@ def test_law_every_group_that_is_written_is_large_enough(
     )
 
 
+@pytest.mark.slow
 @given(SITES, st.integers(1, 4))
 def test_law_no_more_rows_are_left_out_than_must_be(
     pairs: list[tuple[str | None, str | None]], rows: int
@@ -179,6 +181,7 @@ def test_a_nested_dictionary_cannot_be_restricted() -> None:
 FRAMES = st.lists(st.tuples(st.integers(), st.floats(allow_nan=False), st.text(max_size=5)), max_size=10)
 
 
+@pytest.mark.slow
 @given(FRAMES.filter(lambda rows: all(-(2**63) <= row[0] < 2**63 for row in rows)))
 def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, float, str]]) -> None:
     def frame() -> pd.DataFrame:
