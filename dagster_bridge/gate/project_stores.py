@@ -113,8 +113,13 @@ class ProjectStores:
     ) -> object:
         """Load an input, and compare each partition with its record if the step has to verify it.
 
-        A table in an engine is hashed there. Comity's IO managers verify their own tables. Any other input is hashed
-        as its IO manager keeps it: as a lake table, a file or the loaded value.
+        - A table in an engine is hashed there. `verify_for` says whether the input is such a table, and raises on a
+          mismatch. If neither the IO manager nor a declaration locates the table, it is loaded unverified.
+        - Comity's IO managers (`BindsContent`) verify their own tables in `load_input`. They keep other values in the
+          files of a second manager, `beside`. These files are verified here, even if `unbound.reads` is "allow".
+        - Any other input is hashed as its IO manager keeps it: as a lake table, a file or the loaded value.
+
+        `lake.loaded()` has the IO manager load any kind of input. Only a lake table is checked again after that load.
         """
         name = name_in(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.verifies(name)
